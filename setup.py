@@ -26,10 +26,11 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/store/storage": "lmdb_txn checksummed size_marks wal wal_format wal_writer",
+    "kvstore/store/storage": "lmdb_txn checksummed wal_growth wal wal_format wal_writer",
     "kvstore/store/statemachine": (
-        "apply batch command compaction write_txn prediction handlers journal key_sweep leases "
-        "live_counts machine mvcc overwritten range_cache ranges results tables txn view wire"
+        "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
+        "leases key_counts machine mvcc overwritten range_cache ranges results tables txn view "
+        "wire"
     ),
     "kvstore/store/watch": "hub",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "

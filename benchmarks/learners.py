@@ -46,7 +46,7 @@ def cpu_s(server: Server) -> float:
 @contextmanager
 def learners_of(endpoint: str, count: int) -> Iterator[None]:
     """Runs a process that simulates `count` learners."""
-    command = [sys.executable, "-m", "tests.support.quick_learners", endpoint, str(count)]
+    command = [sys.executable, "-m", "tests.support.fake_learners", endpoint, str(count)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as players:
         assert players.stdout is not None

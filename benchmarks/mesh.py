@@ -35,8 +35,8 @@ from benchmarks.registry.harness import cpu_s, percentile
 from kvstore.agent.transparent.enter import CLONE_NEWNET
 from kvstore.client import Client
 from tests.support.agents import Agent
-from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 
 ROUNDS = 10
 PLAIN, SHARED, TRANSPARENT = "two Envoys", "one Envoy", "transparent"

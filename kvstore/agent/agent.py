@@ -63,16 +63,16 @@ class _Service:
         config: ServiceConfig,
         client: AsyncClient,
         *,
-        has_program: bool = True,
+        has_process: bool = True,
         restarts: bool = False,
     ) -> None:
-        """`has_program` is whether the agent starts the service's process, and `restarts` whether
+        """`has_process` is whether the agent starts the service's process, and `restarts` whether
         it restarts it."""
         self.config = config
-        self._extra_results = (restarting.CHECK_NAME,) if has_program and restarts else ()
+        self._extra_results = (restarting.CHECK_NAME,) if has_process and restarts else ()
         """Names of health results that do not come from configured checks."""
-        self._has_program = has_program
-        self.program: ChildProcess | None = None
+        self._has_process = has_process
+        self.process: ChildProcess | None = None
         self.proxy: Sidecar | Gateway | None = None
         """The service's sidecar or gateway, if any."""
         self.interception: Interception | None = None
@@ -126,7 +126,7 @@ class _Service:
                 self.config,
                 self._client,
                 stop_with_agent=stop_with_agent,
-                has_program=self._has_program,
+                has_process=self._has_process,
                 local_services=all_services,
                 shared=shared,
                 agent_ports=agent_ports,
@@ -135,7 +135,7 @@ class _Service:
             self.inherited = sidecar.claims.descriptors
         if proxy := self.proxy:
             await proxy.open()
-            self._set_up(proxy.registered, proxy.program, proxy.program_ip)
+            self._set_up(proxy.registered, proxy.application, proxy.application_ip)
 
     def start(
         self, scheduler: Scheduler, confined: ConfinedProber | None = None
@@ -173,7 +173,7 @@ class _Service:
     @property
     def has_exited(self) -> bool:
         """Whether the process has exited, in which case there is nothing to drain."""
-        return self.program is not None and not self.program.running
+        return self.process is not None and not self.process.running
 
 
 class Agent:
@@ -190,12 +190,12 @@ class Agent:
         self._shared: SharedEnvoy | None = None
         """The Envoy shared by all applications, with `one_envoy`."""
         self._prober = Prober()
-        self._programs: list[ChildProcess] = []
+        self._processes: list[ChildProcess] = []
         self._services = [
             _Service(
                 each,
                 client,
-                has_program=bool(each.command or config.command),
+                has_process=bool(each.command or config.command),
                 restarts=config.restart,
             )
             for each in config.services
@@ -247,18 +247,20 @@ class Agent:
             await asyncio.gather(*tasks, opening, return_exceptions=True)
         return not self._stop.is_set()
 
-    def _make_programs(self) -> None:
+    def _make_processes(self) -> None:
         shared: ChildProcess | None = None
         if self._config.command:
-            shared = self._program(
+            shared = self._make_process(
                 self._config.command, self._services, Confinement.of(self._config)
             )
         for service in self._services:
             command = service.config.command
             confinement = Confinement.of(self._config, service.config)
-            service.program = self._program(command, (service,), confinement) if command else shared
+            service.process = (
+                self._make_process(command, (service,), confinement) if command else shared
+            )
 
-    def _program(
+    def _make_process(
         self, argv: Sequence[str], services: Sequence[_Service], confinement: Confinement
     ) -> ChildProcess:
         """Creates a process. If it serves a single service, its environment identifies that
@@ -276,15 +278,15 @@ class Agent:
                 environment |= proxy.environment
             if interception := services[0].interception:
                 command_prefix = interception.command_prefix
-        program = ChildProcess(
+        process = ChildProcess(
             argv,
             environment,
             stop_with_agent=self._config.stop_with_agent,
             command_prefix=(*command_prefix, *confinement.prefix),
             inherited=lambda: [each for service in services for each in service.inherited()],
         )
-        self._programs.append(program)
-        return program
+        self._processes.append(process)
+        return process
 
     async def run(self) -> int:
         """Runs until shutdown and returns the exit code."""
@@ -299,13 +301,13 @@ class Agent:
             if self._on_ready:
                 self._on_ready()
             metrics = await self._start_metrics()
-            self._make_programs()
-            for program in self._programs:
-                await program.start()
+            self._make_processes()
+            for process in self._processes:
+                await process.start()
             code = await self._run_started(scheduler)
         except StartError as error:
             _LOG.error("%s", error.message)
-            await self._stop_programs()
+            await self._stop_processes()
             return error.code
         finally:
             if metrics:
@@ -319,7 +321,7 @@ class Agent:
                 await self._shared.close()
         if code is not None:
             return code
-        codes = [program.exit_code for program in self._programs]
+        codes = [process.exit_code for process in self._processes]
         return next((each for each in codes if each), AgentExit.STOPPED)
 
     async def _start_metrics(self) -> MetricsServer | None:
@@ -345,15 +347,15 @@ class Agent:
                 asyncio.create_task(
                     restarting.keep_running(each, partial(self._report_status, each))
                 )
-                for each in self._programs
+                for each in self._processes
             ]
-        watched = () if self._config.restart else self._programs
+        watched = () if self._config.restart else self._processes
         exits = {asyncio.ensure_future(each.wait()): each for each in watched}
         stopping = asyncio.ensure_future(self._stop.wait())
         await asyncio.wait((stopping, *exits, *tasks), return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         error = next((each.exception() for each in tasks if each.done()), None)
-        ended = [program for exit_future, program in exits.items() if exit_future.done()]
+        ended = [process for exit_future, process in exits.items() if exit_future.done()]
         code: int | None = None
         if error is not None:
             code = AgentExit.FAILED
@@ -378,10 +380,10 @@ class Agent:
         prober = ConfinedProber(service.interception or self._prober, confinement)
         return service.start(scheduler, prober)
 
-    def _report_status(self, program: ChildProcess, status: CheckStatus, text: str) -> None:
+    def _report_status(self, process: ChildProcess, status: CheckStatus, text: str) -> None:
         """Reports a process's state to all of its services."""
         for each in self._services:
-            if each.program is program:
+            if each.process is process:
                 each.health.set_result(restarting.CHECK_NAME, status, text)
 
     def _log_failure(self, error: BaseException) -> None:
@@ -403,17 +405,17 @@ class Agent:
         await _wait_either(draining, self._skip_drain)
         if self._skip_drain.is_set():
             _LOG.warning("received a second signal; skipping the drain")
-        await self._stop_programs()
+        await self._stop_processes()
         await draining
 
     async def _drain(self, service: _Service, reason: str) -> None:
         """Deregisters one service and returns when it has drained."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
-        program = service.program
+        process = service.process
         service.id_lock.release()  # an agent that starts during the drain is a restart
-        if service.has_exited and program is not None:
-            await service.registration.deregister(f"{program.name} {program.exit_description}", 0.0)
+        if service.has_exited and process is not None:
+            await service.registration.deregister(f"{process.name} {process.exit_description}", 0.0)
             return
         drain_s = service.config.drain_s
         all_acknowledged = await service.registration.deregister(reason, drain_s)
@@ -431,15 +433,15 @@ class Agent:
             )
             await _wait_event(self._skip_drain, remaining_s)
 
-    async def _stop_programs(self) -> None:
+    async def _stop_processes(self) -> None:
         """Forwards the shutdown signal to all running applications and waits for them to exit."""
-        running = [program for program in self._programs if program.running]
-        for program in running:
-            _LOG.info("forwarding %s to %s", self._signal.name, program.name)
+        running = [process for process in self._processes if process.running]
+        for process in running:
+            _LOG.info("forwarding %s to %s", self._signal.name, process.name)
         timeout_s = self._config.stop_timeout_s
         await asyncio.gather(*(each.stop(self._signal, timeout_s, self._kill) for each in running))
-        for program in running:
-            _LOG.info("%s %s", program.name, program.exit_description)
+        for process in running:
+            _LOG.info("%s %s", process.name, process.exit_description)
 
     # ---- signals ---------------------------------------------------------------------------
 
@@ -461,8 +463,8 @@ class Agent:
             self._kill.set()
 
     def _forward_signal(self, number: signal.Signals) -> None:
-        for program in self._programs:
-            program.signal(number)
+        for process in self._processes:
+            process.signal(number)
 
 
 async def _wait_either(work: asyncio.Future[Any], event: asyncio.Event) -> None:

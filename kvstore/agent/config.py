@@ -45,7 +45,7 @@ __all__ = (
     "ServiceConfig",
     "check_label",
     "check_port",
-    "check_programs",
+    "check_commands",
     "check_seconds",
     "default_id",
     "distinct_checks",
@@ -285,7 +285,7 @@ def check_port(number: int) -> int:
     return number
 
 
-def check_seconds(text: str, *, minimum: float = 0.0, whole: bool = False) -> float:
+def check_seconds(text: str, *, minimum: float = 0.0, integer: bool = False) -> float:
     """Parses a duration such as 10s into seconds. Raises ConfigError."""
     try:
         seconds = parse_duration(text)
@@ -293,7 +293,7 @@ def check_seconds(text: str, *, minimum: float = 0.0, whole: bool = False) -> fl
         raise ConfigError(str(error)) from None
     if not minimum <= seconds <= DURATION_MAX_S:
         raise ConfigError(f"{text} is too {'short' if seconds < minimum else 'long'}")
-    if whole and seconds != int(seconds):
+    if integer and seconds != int(seconds):
         raise ConfigError(f"{text} is not a whole number of seconds")
     return seconds
 
@@ -414,7 +414,7 @@ def distinct_checks(checks: Iterable[Check]) -> tuple[Check, ...]:
     return unique
 
 
-def check_programs(config: AgentConfig) -> None:
+def check_commands(config: AgentConfig) -> None:
     """Validates the combination of commands and sidecars. Raises ConfigError.
 
     Must be called before default addresses are filled in.

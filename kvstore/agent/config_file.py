@@ -140,11 +140,11 @@ def _seconds(node: SourceNode) -> float:
 
 
 def _ttl(node: SourceNode) -> int:
-    return int(check_seconds(node.text(), minimum=1.0, whole=True))
+    return int(check_seconds(node.text(), minimum=1.0, integer=True))
 
 
 def _grace(node: SourceNode) -> int:
-    return int(check_seconds(node.text(), whole=True))
+    return int(check_seconds(node.text(), integer=True))
 
 
 def _pairs(node: SourceNode) -> dict[str, str]:

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from kvstore.cli.abbreviations import expand
+from kvstore.cli.command_table import COMMANDS, SERVER
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (
@@ -17,7 +18,6 @@ from kvstore.cli.options import (
     no_such_command,
     with_exit_code,
 )
-from kvstore.cli.table import COMMANDS, SERVER
 from kvstore.server.exits import ExitCode
 from kvstore.server.versions import version_text
 

@@ -83,9 +83,9 @@ class Printer:
 
             write = rows.TABLES.get(kind)
         else:
-            from kvstore.cli import simple
+            from kvstore.cli import simple_format
 
-            write = simple.WRITERS.get(kind)
+            write = simple_format.WRITERS.get(kind)
         if write is None:
             raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
         emit(write(response, self, **details))

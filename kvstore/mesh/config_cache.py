@@ -14,10 +14,10 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.mesh.manifest_parser import decode
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DEFAULT_SCOPE, Scope, document_of_key
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import decode
 from kvstore.model.names import ValidationError
 
 __all__ = ("ConfigCache", "ConfigSnapshot", "StoredResource")

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from kvstore.mesh.gateway_api import schema as gateway_api
 from kvstore.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED_KINDS, ClientType
+from kvstore.mesh.manifest_parser import SCHEMA
 from kvstore.mesh.model import Kind
-from kvstore.mesh.reading import SCHEMA
 from kvstore.mesh.schema.annotations import ANNOTATIONS, PREFIX
 from kvstore.mesh.schema.fields import Field, FieldType, ListOf, MapOf, Message, Scalar
 from kvstore.mesh.schema.unsupported import KINDS

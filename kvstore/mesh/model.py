@@ -6,9 +6,9 @@ A `Document` is a parsed and validated resource. Its `spec` is one of these type
 |---|---|---|---|
 | VirtualService | `VirtualService` | callers, gateways | `routing` |
 | DestinationRule | `DestinationRule` | callers | `traffic` |
-| ServiceEntry | `ServiceEntry` | callers | `entries` |
-| WorkloadEntry | `Endpoint` | callers | `entries` |
-| Service (Kubernetes) | `KubernetesService` | callers | `entries` |
+| ServiceEntry | `ServiceEntry` | callers | `registry_entries` |
+| WorkloadEntry | `Endpoint` | callers | `registry_entries` |
+| Service (Kubernetes) | `KubernetesService` | callers | `registry_entries` |
 | EndpointSlice (Kubernetes) | `EndpointSlice` | callers | `endpoint_slices` |
 | PeerAuthentication | `PeerAuthentication` | destinations | `access` |
 | AuthorizationPolicy | `AuthorizationPolicy` | destinations | `access` |
@@ -40,7 +40,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 from kvstore.mesh.access import AuthorizationPolicy, PeerAuthentication, RequestAuthentication
 from kvstore.mesh.egress_policy import EgressPolicy
 from kvstore.mesh.endpoint_slices import EndpointSlice
-from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.values import (
     BackendTlsPolicy,
@@ -52,6 +51,7 @@ from kvstore.mesh.gateway_api.values import (
     Route,
 )
 from kvstore.mesh.names import DocumentName, document_key
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.traffic import DestinationRule

@@ -19,16 +19,16 @@ from kvstore.mesh.access import (
 from kvstore.mesh.common_types import Labels, matchable_labels, matches_labels
 from kvstore.mesh.egress_policy import EgressPolicy
 from kvstore.mesh.endpoint_slices import EndpointSlice
-from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.attachment import translated
 from kvstore.mesh.gateway_api.backend_tls import client_certificates_of
 from kvstore.mesh.gateway_api.targeting import target_gateways
+from kvstore.mesh.manifest_parser import reread
 from kvstore.mesh.merging import with_delegates
 from kvstore.mesh.mesh_defaults import with_domains, with_retries
 from kvstore.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
 from kvstore.mesh.names import DEFAULT_SCOPE, MESH, DocumentName, Scope, covers
-from kvstore.mesh.reading import reread
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, Resolution, ServiceEntry
 from kvstore.mesh.routing import DEFAULT_RETRIES, VirtualService
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
 from kvstore.mesh.traffic import DestinationRule

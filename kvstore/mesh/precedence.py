@@ -34,7 +34,6 @@ from kvstore.mesh.access import (
 )
 from kvstore.mesh.common_types import Labels, StringMatch, is_visible, matches_labels
 from kvstore.mesh.egress_policy import EgressPolicy, OutboundMode
-from kvstore.mesh.entries import Endpoint, ServiceEntry
 from kvstore.mesh.gateway import Gateway, Server
 from kvstore.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
 from kvstore.mesh.gateway_selection import serves_listeners
@@ -42,6 +41,7 @@ from kvstore.mesh.merging import merge_rules
 from kvstore.mesh.model import AnyDocument, Document, qualified_name
 from kvstore.mesh.names import ROOT_NAMESPACE, Host, covers
 from kvstore.mesh.policies import Caller, Choice, Hidden, Policies, SelectorIndex
+from kvstore.mesh.registry_entries import Endpoint, ServiceEntry
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
 from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.traffic import DestinationRule

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import TLS_MODE
 from kvstore.mesh.endpoint_slices import SliceTarget
-from kvstore.mesh.entries import Endpoint, KubernetesService, Locality
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, Locality
 
 __all__ = ("as_endpoints",)
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvstore.mesh.common_types import Labels, ServicePort, application_ports, protocol_of
-from kvstore.mesh.entries import NO_LOCALITY, Locality
 from kvstore.mesh.names import identity_of
+from kvstore.mesh.registry_entries import NO_LOCALITY, Locality
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 

@@ -13,7 +13,7 @@ Concurrent single-key changes are batched into one log entry:
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
-A health change that a full store rejects is retried in the reserve (see `reserve`).
+A health change that a full store rejects is retried in the reserve (see `health_reserve`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, no_instance, not_written
-from kvstore.registry.reserve import is_health_change, lacked_space, use_reserve
+from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 
 if TYPE_CHECKING:

@@ -43,9 +43,9 @@ from kvstore.model.names import (
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.health_reserve import submit_health
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.registry.liveness import Liveness, TrackedLease
-from kvstore.registry.reserve import submit_health
 from kvstore.registry.self_preservation import Decision, DecisionKind, SelfPreservation
 from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
 

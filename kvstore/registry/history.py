@@ -1,9 +1,9 @@
 """Queries the registry's history: the instances at a past time or revision, and the events since.
 
-The source is the journal (`kvstore.store.statemachine.journal`), which outlives compaction. For a
-revision that is not compacted, instances are read from the store; for an earlier one, from each
-instance's last journal record. A query beyond the retained history fails with OUT_OF_RANGE, and the
-error reports where the journal starts.
+The source is the journal (`kvstore.store.statemachine.change_journal`), which outlives compaction.
+For a revision that is not compacted, instances are read from the store; for an earlier one, from
+each instance's last journal record. A query beyond the retained history fails with OUT_OF_RANGE,
+and the error reports where the journal starts.
 """
 
 from __future__ import annotations

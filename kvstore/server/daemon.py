@@ -28,7 +28,7 @@ from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limi
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.ext_authz.service import QuotaService
 from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, cast
 from kvstore.base.async_import import load
 from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
-from kvstore.frontends.grpc.services.wiring import GrpcApi
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.config import ServerConfig
 from kvstore.server.grpc import tls_wrapper
@@ -319,9 +319,9 @@ async def _serve_probes(
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
     await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.starting")
+    await load("kvstore.frontends.http.startup_app")
     from kvstore.frontends.http.server import HttpServer
-    from kvstore.frontends.http.starting import make_starting_app
+    from kvstore.frontends.http.startup_app import make_starting_app
 
     server = HttpServer(make_starting_app(hosts, waits_for, node))
     try:

@@ -19,9 +19,9 @@ import grpc
 
 from kvstore.mesh.common_types import APP_PORTS_KEY
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity

@@ -14,9 +14,9 @@ import dns.resolver
 import pytest
 
 from kvstore.client import Client
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.third_party import leader_of, started
+from tests.support.time_limits import until
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend
 

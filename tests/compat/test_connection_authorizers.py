@@ -19,9 +19,9 @@ from kvstore.model.instances import Instance
 from tests.compat.test_authorizers import AuthorizationServer
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.gateways import gateway_metadata
-from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.unit.mesh.builders import document
 
 pytestmark = pytest.mark.compat

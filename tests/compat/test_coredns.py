@@ -15,9 +15,9 @@ import dns.query
 import pytest
 
 from kvstore.client import Client
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.third_party import build_go, kill_the_leader
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 

@@ -13,8 +13,8 @@ import pytest
 from kvstore.client import Client, mesh
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import Agent
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

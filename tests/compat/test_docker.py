@@ -13,8 +13,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Health, Instance, Selection, Status
 from tests.support.agents import ContainersAgent
-from tests.support.quiet import until
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(300)]
 

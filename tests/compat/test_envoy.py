@@ -22,17 +22,17 @@ from jwt.algorithms import ECAlgorithm
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.grpc_apps import Shop, buy
-from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
 pytestmark = pytest.mark.compat

@@ -24,9 +24,9 @@ from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import ZONE, gateway_metadata
 from tests.support.grpc_apps import Shop, buy
-from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.unit.mesh.builders import document
 
 pytestmark = pytest.mark.compat

@@ -25,10 +25,10 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
+from kvstore.store.backup.bbolt_reader import BoltFile
+from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
-from kvstore.store.backup.reading import BoltFile
-from kvstore.store.backup.writing import BoltWriter
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
@@ -39,7 +39,7 @@ from kvstore.store.statemachine.tables import JOURNAL
 from kvstore.store.storage.errors import EtcdDirectoryError
 from tests.support.command import kvstore
 from tests.support.memory_store import MemoryStore
-from tests.support.night import NIGHT, fresh
+from tests.support.nightly_seeds import NIGHT, fresh
 from tests.support.servers import make_cluster
 from tests.support.third_party import cached_go_build
 from tests.unit.store.statemachine.etcd import Etcd, etcdctl, running_etcd

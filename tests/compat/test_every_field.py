@@ -15,10 +15,10 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import SCHEMA, read
 from kvstore.mesh.model import AnyDocument, Kind
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import SCHEMA, read
 from kvstore.mesh.schema.fields import ListOf, MapOf, Message
 from tests.support import gateways
 from tests.support.certificates import CertificateAuthority

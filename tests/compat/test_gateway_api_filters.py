@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.gateway_api import GatewayFixture, gateway, path, route, rule
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

@@ -20,8 +20,8 @@ from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
 from tests.support.gateway_api import document, gateway, listener, path, route, rule
-from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]

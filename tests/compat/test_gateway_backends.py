@@ -24,9 +24,9 @@ from tests.support.gateway_api import (
     route,
     rule,
 )
-from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

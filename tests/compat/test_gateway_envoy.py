@@ -26,9 +26,9 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.base.tls_contexts import web_context
 from tests.support.certificates import CertificateAuthority
 from tests.support.gateways import ZONE, Gateway
-from tests.support.quiet import until
 from tests.support.servers import free_ports
 from tests.support.streams import EchoCalls, Streams
+from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 from tests.unit.store.node.on_loop import on_loop
 

@@ -14,9 +14,9 @@ import pytest
 from tests.support.collectors import ZipkinCollector
 from tests.support.envoys import Envoy, envoy
 from tests.support.member_thread import member_thread
-from tests.support.quiet import until
 from tests.support.servers import free_ports
 from tests.support.streams import Streams
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 from tests.unit.store.node.on_loop import on_loop
 

@@ -24,9 +24,9 @@ from kvstore.client.registry import Health, Selection, Status
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import envoy
-from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
 from tests.support.third_party import leader_of
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

@@ -18,7 +18,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from tests.sim import counts
-from tests.support import night
+from tests.support import nightly_seeds
 from tests.support.envoys import envoy
 from tests.support.policies import model
 from tests.support.policies.comparison import compare_seeds
@@ -75,7 +75,9 @@ def test_a_few_seeds(bed: Testbed) -> None:
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("batch", range(BATCHES))
 def test_fresh_seeds(bed: Testbed, batch: int) -> None:
-    found = compare_seeds(bed, night.fresh(BATCHES * SEEDS_IN_A_BATCH)[batch::BATCHES], REQUESTS)
+    found = compare_seeds(
+        bed, nightly_seeds.fresh(BATCHES * SEEDS_IN_A_BATCH)[batch::BATCHES], REQUESTS
+    )
     counts.record("policies", **found)
     check_coverage(found)
 

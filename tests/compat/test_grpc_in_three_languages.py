@@ -16,9 +16,9 @@ from kvstore.client import Client, UnavailableError, mesh
 from tests.process.test_tls import https
 from tests.support.certificates import CertificateAuthority
 from tests.support.grpc_apps import Shop
-from tests.support.quiet import until
 from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import SOURCES, build, cached_build, cached_go_build
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(900)]

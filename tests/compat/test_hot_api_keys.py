@@ -18,8 +18,8 @@ import pytest
 from kvstore.client import Client, gateway
 from tests.support.agents import GatewayAgent
 from tests.support.envoys import envoy
-from tests.support.quiet import until
 from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]

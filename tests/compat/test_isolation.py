@@ -22,7 +22,7 @@ from kvstore.agent.confinement import Confinement
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.compat.test_transparent import AgentAt, network_of, require_networks, with_socket
 from tests.support.agents import Agent, is_alive
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

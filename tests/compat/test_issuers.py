@@ -18,15 +18,15 @@ from kvstore.agent.jwks.cache import JwksCache
 from kvstore.client import Client, mesh
 from kvstore.mesh.envoy import tokens
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer
-from tests.support.quiet import until
 from tests.support.sample_mesh import SHOP
 from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

@@ -25,10 +25,10 @@ from kvstore.client import Client
 from kvstore.client.registry import Instance
 from tests.support.builds import ROOT
 from tests.support.command import kvstore
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.third_party import cached_go_build, started
+from tests.support.time_limits import until
 from tests.support.tools import require
 from tests.unit.store.statemachine.etcd import running_etcd
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, make_cluster
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(400)]

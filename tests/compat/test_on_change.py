@@ -21,8 +21,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Instance
 from tests.support.builds import ROOT
-from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]

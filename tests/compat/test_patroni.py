@@ -21,10 +21,10 @@ import pytest
 from kvstore.client import Client, users
 from tests.process.test_tls import https
 from tests.support.certificates import CertificateAuthority
-from tests.support.quiet import until
 from tests.support.registries import registries
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.third_party import build, install, kill_the_leader
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(900)]
 

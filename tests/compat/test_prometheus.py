@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.quiet import until
 from tests.support.registries import Registries, registries
 from tests.support.third_party import cached_go_build, kill_the_leader, started
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 

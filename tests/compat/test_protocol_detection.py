@@ -20,9 +20,9 @@ from kvstore.mesh.policies import Policies
 from kvstore.mesh.reauthorization import ActiveRules, OpenStream
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer, identity
-from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.unit.mesh.builders import document
 
 pytestmark = pytest.mark.compat

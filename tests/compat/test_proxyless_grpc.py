@@ -11,16 +11,16 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import XdsServer
 from tests.support.grpc_apps import ProxylessClient, Shop
-from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.compat
 

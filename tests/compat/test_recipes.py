@@ -13,7 +13,7 @@ import pytest
 from kvstore.client import Client, LockTimeoutError
 from tests.process.client_cluster import ETCD, SERVER, Cluster
 from tests.support.bridge import BridgedClient
-from tests.support.quiet import failure, until
+from tests.support.time_limits import failure, until
 from tests.support.tools import require
 
 pytestmark = pytest.mark.compat

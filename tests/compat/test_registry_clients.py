@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.quiet import until
 from tests.support.registries import Registries, registries
 from tests.support.servers import free_ports
 from tests.support.third_party import (
@@ -28,6 +27,7 @@ from tests.support.third_party import (
     run,
     started,
 )
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(300)]

@@ -23,7 +23,7 @@ from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from tests.support.gateways import Gateway
 from tests.support.issuers import Issuer
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend
 
 pytestmark = pytest.mark.compat

@@ -21,8 +21,8 @@ from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
 from tests.compat.test_sidecars import STRICT, Load, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports
+from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

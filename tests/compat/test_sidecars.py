@@ -25,8 +25,8 @@ from kvstore.client.registry import Health, Selection, Status
 from kvstore.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.web_backends import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

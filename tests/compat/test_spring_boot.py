@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.support.quiet import until
 from tests.support.registries import Registries, registries
 from tests.support.servers import Cluster, free_ports
 from tests.support.third_party import build, cached_build, kill_the_leader, started
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]

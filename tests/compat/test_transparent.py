@@ -32,10 +32,10 @@ from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe,
 from kvstore.model.checks.thresholds import ProbeVerdict
 from tests.compat.test_sidecars import STRICT, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent, is_alive
-from tests.support.quiet import until, within_s
+from tests.support.plain_http_clients import PYTHON, programs
 from tests.support.servers import Cluster, free_ports
+from tests.support.time_limits import until, within_s
 from tests.support.tools import require
-from tests.support.unmodified import PYTHON, programs
 from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

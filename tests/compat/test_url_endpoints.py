@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.quiet import until
 from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]

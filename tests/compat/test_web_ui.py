@@ -20,9 +20,9 @@ from tests.support.browser import Tab, browser
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends
 from tests.support.gateway_api import gateway, route
-from tests.support.quiet import within_s
 from tests.support.shop import open_shop, wall_clock
 from tests.support.site import site
+from tests.support.time_limits import within_s
 from tests.support.tools import require
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import get, put

@@ -15,8 +15,8 @@ import pytest
 from kvstore.client import Client, mesh
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.quiet import until
 from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

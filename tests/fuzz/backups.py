@@ -10,13 +10,13 @@ from tempfile import TemporaryDirectory
 from kvstore.pb import etcd_files_pb2
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.backup import buckets
+from kvstore.store.backup.bbolt_format import BUCKET, PAGE_BYTES, pack_meta
+from kvstore.store.backup.bbolt_reader import BoltFile
+from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.etcd_log import check_not_behind_wal
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
-from kvstore.store.backup.pages import BUCKET, PAGE_BYTES, pack_meta
-from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.summary import summary
-from kvstore.store.backup.writing import BoltWriter
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.meta import FormatError
 from kvstore.store.storage.errors import SnapshotCorruptError

@@ -15,11 +15,11 @@ from unittest.mock import patch
 import click
 from click.testing import CliRunner
 
+from kvstore.cli.command_table import COMMANDS
 from kvstore.cli.commands.txn import parse_compare, parse_operation, split_words
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.main import cli
-from kvstore.cli.table import COMMANDS
 from kvstore.client.errors import ConnectError
 from kvstore.client.txn import Txn
 from kvstore.store.statemachine.machine import StateMachine

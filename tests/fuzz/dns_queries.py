@@ -10,9 +10,9 @@ import dns.exception
 import dns.message
 import dns.rcode
 
-from kvstore.frontends.dns.budget import TimeBudget
 from kvstore.frontends.dns.limits import TCP_BYTES_MAX, UDP_BYTES_MAX
 from kvstore.frontends.dns.tcp import TcpEndpoint
+from kvstore.frontends.dns.time_budget import TimeBudget
 from kvstore.frontends.dns.wire import MalformedQuery, read_query, read_simple
 from kvstore.model.instances import Status
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless

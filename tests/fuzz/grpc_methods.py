@@ -22,8 +22,8 @@ from kvstore.frontends.grpc.call import (
     UnaryMethod,
 )
 from kvstore.frontends.grpc.encoding import length_delimited
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.grpc.services.secrets import PREFIX
-from kvstore.frontends.grpc.services.wiring import build_api
 from kvstore.pb import (
     health_pb2,
     identity_pb2,

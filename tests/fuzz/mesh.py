@@ -7,10 +7,10 @@ import json
 from kvstore.mesh.diff import diff
 from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain import explain
-from kvstore.mesh.explain.wording import describe_subject
+from kvstore.mesh.explain.descriptions import describe_subject
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import decode, encode, read
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import decode, encode, read
 from kvstore.model.names import ValidationError
 from tests.fuzz.registry import RejectedError, Target, stateless
 from tests.support.sample_mesh import SHOP

@@ -10,9 +10,9 @@ import json
 from importlib.util import find_spec
 from pathlib import Path
 
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.names import ValidationError
 from tests.fuzz.mesh import WORDS
 from tests.fuzz.registry import RejectedError, Target, stateless

@@ -322,7 +322,7 @@ def _calls() -> list[bytes]:
         _hello(Purpose.BULK) + messages_frame,
         _hello() + wire.frame(FrameKind.CALL, 1, "echo", b"x") + wire.frame(FrameKind.PING, 7),
         _hello() + wire.frame(FrameKind.CALL, 1, "none", b"x"),
-        wire.frame(FrameKind.ASK_CLUSTER, wire.MAGIC, wire.VERSION),
+        wire.frame(FrameKind.CLUSTER_REQUEST, wire.MAGIC, wire.VERSION),
     ]
 
 
@@ -445,7 +445,7 @@ TARGETS = (
         lambda: [
             wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.PONG, 0),
             wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.TAKEN, 70_000),
-            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.ANSWER, 5, b"x"),
+            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.REPLY, 5, b"x"),
             wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN)
             + wire.frame(FrameKind.FAILURE, 5, 9, "no"),
             wire.frame(FrameKind.REFUSED, "no"),

@@ -15,7 +15,7 @@ from prometheus_client import generate_latest
 from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import MethodTable
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.http.collectors import HealthCollector, NodeCollector
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.pb import rpc_pb2

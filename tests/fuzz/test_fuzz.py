@@ -21,7 +21,7 @@ from tests.fuzz.registry import Target
 from tests.fuzz.targets import TARGETS
 from tests.sim import counts
 from tests.sim.prng import Prng
-from tests.support.night import fresh
+from tests.support.nightly_seeds import fresh
 
 SEED = fresh(1)[0]
 LONG_INPUTS = int(os.environ.get("KVSTORE_FUZZ_INPUTS", "5000"))

@@ -15,8 +15,8 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.builds import environment
-from tests.support.quiet import until
 from tests.support.servers import KVSTORE, free_ports
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 SERVER = list(KVSTORE)

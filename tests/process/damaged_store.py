@@ -24,7 +24,7 @@ from kvstore.store.statemachine.command import CommandKind, encode
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.types import Entry, EntryKind
-from tests.sim.solo import SoloMember, solo_config
+from tests.sim.single_member import SoloMember, solo_config
 
 TIMEOUT_S = 20
 

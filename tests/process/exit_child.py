@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from kvstore.client import AsyncClient, AsyncWatch, Client, Watch, WatchResponse
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 HANGS_AFTER_S = round(within_s(8))
 SCENARIOS: dict[str, Callable[[], None]] = {}

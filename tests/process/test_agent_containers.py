@@ -11,8 +11,8 @@ from kvstore.client import Client
 from kvstore.client.registry import Health, Instance, Selection, Status
 from tests.support.agents import ContainersAgent
 from tests.support.fake_engine import FakeEngine
-from tests.support.quiet import until
 from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -15,8 +15,8 @@ from kvstore.client.errors import KvError
 from kvstore.client.registry import Check, Health, HttpCheck, Instance, Selection, Status
 from kvstore.model.names import CHECKERS_PREFIX, InstanceName, checker_of_key
 from kvstore.registry.health_checker import responsible
-from tests.support.quiet import until, within_s
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

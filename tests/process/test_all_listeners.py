@@ -23,8 +23,8 @@ from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.http.server import IDLE_S
 from kvstore.server.flags import FLAGS
 from tests.support.attacks import PREFACE, SETTINGS, Bystander, anonymous_mib, h2_frame, p99_s
-from tests.support.quiet import within_s
 from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import request_headers
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]

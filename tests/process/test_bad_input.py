@@ -28,9 +28,9 @@ from tests.support.attacks import (
     rss_mib,
     send_raw,
 )
-from tests.support.quiet import QUIET, until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range, op_txn
 

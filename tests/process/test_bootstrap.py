@@ -13,9 +13,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support import commits
-from tests.support.quiet import until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]

@@ -15,8 +15,8 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.builds import ROOT
-from tests.support.quiet import QUIET, until, within_s
 from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import watchers
 
 pytestmark = pytest.mark.process

@@ -13,8 +13,8 @@ import pytest
 from kvstore.client import Client, CompactedError
 from kvstore.client.registry import Instance
 from tests.support.command import kvstore
-from tests.support.quiet import until
 from tests.support.servers import KVSTORE, Cluster, Server, free_ports, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 

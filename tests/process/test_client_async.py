@@ -24,8 +24,8 @@ from kvstore.client import (
     WatchCompacted,
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.quiet import until, within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)

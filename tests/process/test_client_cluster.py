@@ -21,7 +21,7 @@ from kvstore.client import (
     UnavailableError,
 )
 from tests.process.client_cluster import SERVER, Cluster, cluster_fixture
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 
 pytestmark = pytest.mark.process

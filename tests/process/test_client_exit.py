@@ -15,7 +15,7 @@ import pytest
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.process.exit_child import SCENARIOS
 from tests.support.builds import ROOT
-from tests.support.quiet import QUIET
+from tests.support.time_limits import QUIET
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)

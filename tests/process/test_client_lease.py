@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import Client, LeaseExistsError, LeaseNotFoundError, PreconditionError
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)

@@ -27,7 +27,7 @@ from kvstore.client.registry import (
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT, environment
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(3)

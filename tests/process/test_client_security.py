@@ -18,7 +18,7 @@ from kvstore.client import (
     UnauthenticatedError,
 )
 from tests.process.client_cluster import ETCD, START_S, Cluster, cluster_fixture
-from tests.support.quiet import failure, within_s
+from tests.support.time_limits import failure, within_s
 from tests.support.tools import require
 
 pytestmark = pytest.mark.process

@@ -23,8 +23,8 @@ from kvstore.client import (
 )
 from kvstore.client.watching import WatchCursor
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.quiet import failure, until, within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import failure, until, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)

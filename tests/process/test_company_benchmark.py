@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from tests.support.builds import ROOT, environment
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 

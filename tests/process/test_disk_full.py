@@ -18,9 +18,9 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from tests.support.fault_cluster import fill_disk, mounted
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range
 

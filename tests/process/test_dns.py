@@ -20,11 +20,11 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Instance
 from kvstore.pb import auth_pb2, rpc_pb2
-from tests.support import quiet
+from tests.support import time_limits
 from tests.support.agents import Agent
-from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.time_limits import within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -142,7 +142,7 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
         assert slowest < within_s(2.0)
         for server in cluster.servers[1:]:
             server.kill()
-        quiet.until(lambda: not rpc.status().leader, "the member has no leader")
+        time_limits.until(lambda: not rpc.status().leader, "the member has no leader")
         assert addresses(ports[0]) == {"10.0.0.19"}
         assert query(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.quiet import until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 KILLS = int(os.environ.get("KVSTORE_KILLS", "3"))

@@ -25,7 +25,13 @@ import pytest
 
 from kvstore.base import faults
 from tests.process.fault_rounds import Forker, History, RecoveryChecker, forker
-from tests.support.power import log_end, newest_segment, scramble_store, simulate_reboot, tear_log
+from tests.support.power_loss import (
+    log_end,
+    newest_segment,
+    scramble_store,
+    simulate_reboot,
+    tear_log,
+)
 from tests.support.servers import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]

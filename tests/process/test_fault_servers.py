@@ -19,7 +19,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.server.exits import ExitCode
 from kvstore.store.storage.check import check_data_dir
 from tests.process.fault_rounds import Forker, History, Pairs, forker
-from tests.support.power import scramble_store, simulate_reboot, store_path
+from tests.support.power_loss import scramble_store, simulate_reboot, store_path
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
 

@@ -16,9 +16,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.builds import environment
-from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, free_ports
+from tests.support.time_limits import within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

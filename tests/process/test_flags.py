@@ -14,9 +14,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -22,9 +22,9 @@ from kvstore.client.registry import Check, Health, Selection, TcpCheck
 from kvstore.pb import rpc_pb2
 from tests.support import commits
 from tests.support.builds import environment
-from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.time_limits import within_s
 from tests.support.traffic import settled_hashes
 
 pytestmark = pytest.mark.process

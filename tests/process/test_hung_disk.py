@@ -19,9 +19,9 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.server.exits import ExitCode
-from tests.support.quiet import until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.patches, pytest.mark.timeout(150)]
 

@@ -21,8 +21,8 @@ from kvstore.agent.identity import Identity, IdentityFiles
 from kvstore.client.aio import AsyncClient
 from kvstore.security.certificates import private_pem
 from tests.support.certificates import CertificateAuthority
-from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = pytest.mark.process

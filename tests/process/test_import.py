@@ -22,11 +22,11 @@ from kvstore.agent.importer.plan import ImportPlan
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.server.daemon import READY_LINE
-from tests.support import quiet
+from tests.support import time_limits
 from tests.support.builds import environment
 from tests.support.other_registries import FakeConsul, FakeEureka
-from tests.support.quiet import within_s
 from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.time_limits import within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -308,7 +308,7 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
     with old, new:
         for each in (*old.servers, *new.servers):
             # The Consul and Eureka listeners open shortly after the member is healthy.
-            quiet.until(lambda each=each: READY_LINE in each.log(), "all listeners are open")
+            time_limits.until(lambda each=each: READY_LINE in each.log(), "all listeners are open")
         asyncio.run(go())
 
 

@@ -14,10 +14,10 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.power import scramble_store, simulate_reboot, store_path
-from tests.support.quiet import until
+from tests.support.power_loss import scramble_store, simulate_reboot, store_path
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import Writers
 
 KILLS = int(os.environ.get("KVSTORE_KILLS", "6"))

@@ -18,8 +18,8 @@ from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from tests.support.builds import environment
 from tests.support.fake_kubernetes import FakeKubernetes
-from tests.support.quiet import within_s
 from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import within_s
 from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT, environment
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import within_s
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import within_s
 from tests.support.traffic import leader_of, settled_hashes
 from tests.unit.frontends.grpc.client import Bidi, Client, create, op_put
 

@@ -24,8 +24,8 @@ from kvstore.client import (
 )
 from kvstore.client.registry import RegistryWatch
 from kvstore.client.registry.values import Status
-from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import until, within_s
 
 TTL_S = 10
 """A password change can take seconds on a busy host."""

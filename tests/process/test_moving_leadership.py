@@ -15,9 +15,9 @@ import pytest
 from kvstore import errors
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import leader_of, metric
 from tests.support.writers import ELECTION_S, Writers
 

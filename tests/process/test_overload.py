@@ -19,9 +19,9 @@ from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.frames import Setting
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, anonymous_mib, p99_s
-from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.client import create
 from tests.unit.frontends.grpc.http2.raw import ClosedError, Raw, frame, message, request_headers
 

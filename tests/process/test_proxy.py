@@ -21,7 +21,7 @@ from kvstore.store.peers.wire import (
     hello_frame,
 )
 from tests.support.proxy import Cut, PeerProxy, Rules
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 
@@ -170,7 +170,7 @@ def test_only_the_named_link_is_affected(pair: Pair) -> None:
         line.sendall(PING)
         until(lambda: frames(pair.b.got[0]) == HELLO_AND + 1)
     with socket.create_connection(("127.0.0.1", pair.port_b), timeout=5) as line:
-        line.sendall(frame(FrameKind.ASK_CLUSTER, "kvstore peer", VERSION))
+        line.sendall(frame(FrameKind.CLUSTER_REQUEST, "kvstore peer", VERSION))
         assert ends(line)
 
 

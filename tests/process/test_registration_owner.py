@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.agents import Agent
 from tests.support.builds import environment
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)

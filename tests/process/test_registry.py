@@ -15,8 +15,8 @@ import pytest
 
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 from tests.unit.frontends.grpc.client import Client
 

@@ -10,9 +10,9 @@ import pytest
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2
 from tests.support import commits
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = pytest.mark.process

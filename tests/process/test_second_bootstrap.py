@@ -6,8 +6,8 @@ import shutil
 from pathlib import Path
 
 from tests.support.command import kvstore
-from tests.support.quiet import within_s
 from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import within_s
 
 
 def test_member_exits_and_prints_the_replace_command(tmp_path: Path) -> None:

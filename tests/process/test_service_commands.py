@@ -22,8 +22,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Instance
 from tests.support.builds import ROOT
-from tests.support.quiet import until, within_s
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
 

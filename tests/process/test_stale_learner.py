@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.pb import registry_pb2, rpc_pb2
 from tests.support.joining import add_learner
-from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 

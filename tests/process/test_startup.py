@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.power import log_end, newest_segment
+from tests.support.power_loss import log_end, newest_segment
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, free_ports, make_cluster
 from tests.support.traffic import leader_of

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.quiet import until
 from tests.support.servers import READY, Cluster, Server, make_cluster
+from tests.support.time_limits import until
 from tests.unit.security.tls_harness import client_context
 
 pytestmark = pytest.mark.process

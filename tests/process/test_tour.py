@@ -25,8 +25,8 @@ from tests.support.builds import ROOT
 from tests.support.envoys import envoy
 from tests.support.examples import run_examples
 from tests.support.pages import Command, Page, normalize
-from tests.support.quiet import until
 from tests.support.terminals import BackgroundCommand, Screen, Terminals
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]

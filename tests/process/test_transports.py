@@ -13,9 +13,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, open_files, rss_mib
-from tests.support.quiet import until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.client import create
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]

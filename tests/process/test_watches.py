@@ -17,9 +17,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, p99_s, rss_mib
-from tests.support.quiet import QUIET, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import QUIET, within_s
 from tests.support.traffic import leader_of, metric
 from tests.unit.frontends.grpc.client import Bidi, Client, create
 

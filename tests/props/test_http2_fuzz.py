@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.http2_harness import Http2Harness, split_at
 from tests.unit.frontends.grpc.http2.raw import PATH, frame, message, request_headers
 

@@ -32,7 +32,7 @@ from kvstore.store.statemachine import (
     expiry_payload,
     read_outcomes,
 )
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.support.store_reads import journal_since
 from tests.unit.store.statemachine.kit import Bench, tiny_slices

@@ -11,7 +11,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.hashing import ChunkHash
 from kvstore.store.statemachine.tables import REVISIONS, revision_key
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.traffic import Traffic

@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.store.statemachine import DELETE, StateMachine, run
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, force_key_sweep, tiny_slices
 from tests.unit.store.statemachine.model import Model

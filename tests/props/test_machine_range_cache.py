@@ -25,7 +25,7 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import RANGE_CACHE_BYTES
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import RangeReader, RangeResult
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, tiny_slices
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.hashing import HashResult
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, tiny_slices
 from tests.unit.store.statemachine.traffic import Traffic

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.props.effort import TIMES
+from tests.props.example_counts import TIMES
 from tests.props.raft_cluster import Cluster
 
 SEEDS = 120 * TIMES

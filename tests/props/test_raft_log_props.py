@@ -7,7 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from raft.log import RaftLog
 from raft.types import Entry
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 
 
 class LogMachine(RuleBasedStateMachine):

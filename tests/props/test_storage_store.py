@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.long_keys import LongKeys
 from kvstore.store.storage.store import ReadTxn, Store, TableSpec
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True))

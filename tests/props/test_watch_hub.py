@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvstore.store.watch import WatchStream, limits
-from tests.props.effort import examples
+from tests.props.example_counts import examples
 from tests.props.watch_world import KEYS, RANGES, TINY, World, walk
 
 STREAMS = 2

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sim.medium import CrashPolicy, Inode, surviving_changes
 from tests.sim.prng import Prng
+from tests.sim.virtual_file import CrashPolicy, Inode, surviving_changes
 
 __all__ = ("DirectoryTree",)
 

@@ -22,9 +22,9 @@ from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal_scan import Scan
 from raft.types import Entry
 from tests.sim.directory_tree import DirectoryTree
-from tests.sim.medium import CrashPolicy, Inode
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession, DurableView, ProcessDied, SimFile
+from tests.sim.virtual_file import CrashPolicy, Inode
 
 __all__ = (
     "CrashPolicy",

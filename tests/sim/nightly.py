@@ -21,14 +21,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.props import effort
+from tests.props import example_counts
 from tests.sim import counts, full_runs
 from tests.sim.campaign import Campaign
 from tests.sim.pool import Job, run_jobs
 from tests.sim.stages import PROGRESS, SEEDS, STAGES, Stage
-from tests.support import builds, night
+from tests.support import builds, nightly_seeds
 from tests.support.pieces import Progress, note
-from tests.support.quiet import QUIET
+from tests.support.time_limits import QUIET
 
 __all__ = ("main",)
 
@@ -156,9 +156,13 @@ def _tests(stage: Stage, directory: Path, until: float) -> bool:
     if Progress.read(file).whole:
         shutil.rmtree(directory)
     run_directory = directory / f"{time.time_ns()}"
-    tonight = os.environ.get(night.VARIABLE, f"{time.time() // 86_400:.0f}")
-    print(f"{stage.name}: reproduce failures with {night.VARIABLE}={tonight}", flush=True)
-    more = {night.VARIABLE: tonight, effort.VARIABLE: _TIMES, counts.VARIABLE: str(run_directory)}
+    tonight = os.environ.get(nightly_seeds.VARIABLE, f"{time.time() // 86_400:.0f}")
+    print(f"{stage.name}: reproduce failures with {nightly_seeds.VARIABLE}={tonight}", flush=True)
+    more = {
+        nightly_seeds.VARIABLE: tonight,
+        example_counts.VARIABLE: _TIMES,
+        counts.VARIABLE: str(run_directory),
+    }
     if stage.processes == 1:
         more[QUIET] = "1"
     options = (

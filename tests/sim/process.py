@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.grpc.call import MethodTable
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.registry.registry import Registry
 from kvstore.server.shutdown import until
 from kvstore.store.node.config import NodeConfig

@@ -21,16 +21,16 @@ from kvstore.store.storage.errors import (
     StoreFullError,
 )
 from kvstore.store.storage.store import TableSpec
-from tests.sim.medium import Inode
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession
+from tests.sim.virtual_file import Inode
 from tests.support.memory_store import MemoryReadTxn, MemoryStore, MemoryWriteTxn
 
 __all__ = ("SimStore", "SimStoreEngine")
 
 
 class TablesImage:
-    """The immutable tables of one committed state (see `medium.Image`)."""
+    """The immutable tables of one committed state (see `virtual_file.Image`)."""
 
     def __init__(self, tables: Mapping[str, Any]) -> None:
         self.tables = tables

@@ -22,7 +22,7 @@ from kvstore.store.statemachine import StateMachine, run
 from raft.types import Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.solo import SoloHost, SoloMember, solo_config
+from tests.sim.single_member import SoloHost, SoloMember, solo_config
 from tests.sim.sweep_model import Model, draw, pairs_of
 from tests.support.memory_store import MemoryStore
 
@@ -35,7 +35,7 @@ _RECOVERY_OPERATIONS: Final = 25
 _REPLAYED_IN: Final = 10
 """One in this many second recoveries is also compared with a replay of its log."""
 _NAME_CHANGES: Final = ("make dir", "create", "rename", "unlink")
-_CONFIG: Final = solo_config(Path("/sim/solo"))
+_CONFIG: Final = solo_config(Path("/sim/single_member"))
 
 
 @dataclass

@@ -14,9 +14,9 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
-from tests.sim.directed import DirectedCluster, directed
 from tests.sim.prng import Prng
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import DirectedCluster, directed
 
 CHANGES = 4
 MAX_VOTERS = 5

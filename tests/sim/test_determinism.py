@@ -12,7 +12,7 @@ import pytest
 
 from tests.sim.counts import record
 from tests.sim.run import run_seed
-from tests.support.night import fresh
+from tests.support.nightly_seeds import fresh
 
 ROOT = Path(__file__).resolve().parents[2]
 PAIRS = int(os.environ.get("KVSTORE_SIM_PAIRS", "20"))

@@ -8,8 +8,8 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import DISK_CHECK_S
 from tests.sim.client_network import CallStatus
-from tests.sim.directed import KEY, directed
 from tests.sim.params import ENOUGH_FREE_BYTES, MIN_FREE_BYTES
+from tests.sim.scripted_cluster import KEY, directed
 
 _MODULE = "kvstore.store.node.data.free_space."
 

@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.sim.client_network import CallStatus, Stream
-from tests.sim.directed import DirectedCluster, directed
 from tests.sim.disk import Hang
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import DirectedCluster, directed
 from tests.sim.world import MS
 
 LEASE = 7

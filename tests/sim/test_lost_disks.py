@@ -11,8 +11,8 @@ from kvstore.pb import rpc_pb2
 from raft.types import Role
 from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
-from tests.sim.directed import KEY, DirectedCluster, directed
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import KEY, DirectedCluster, directed
 
 ACKNOWLEDGED_VALUE = b"acknowledged"
 

@@ -12,8 +12,8 @@ from kvstore.store.node.limits import (
 )
 from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
-from tests.sim.directed import DirectedCluster, directed
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import DirectedCluster, directed
 
 LEARNERS = 30
 MAX_LAG_S = 1.2 * (LEARNER_ROUND_INTERVAL_S + RELAY_POLL_INTERVAL_S)

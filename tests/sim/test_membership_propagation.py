@@ -9,8 +9,8 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
-from tests.sim.directed import DirectedCluster, directed
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import DirectedCluster, directed
 
 
 def test_last_of_two_members_serves_after_power_loss() -> None:

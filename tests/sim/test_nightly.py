@@ -13,7 +13,7 @@ import pytest
 from tests.sim import full_runs, nightly, report
 from tests.sim.full_runs import FullRun, last_runs
 from tests.sim.stages import PROGRESS, STAGES, Stage
-from tests.support import night, pieces
+from tests.support import nightly_seeds, pieces
 from tests.support.pieces import Progress
 
 THREE = """\
@@ -135,8 +135,8 @@ def test_stage_with_the_oldest_full_run_is_scheduled_first(
 def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds: list[int] = []
     for number in range(3):
-        monkeypatch.setattr(night, "NIGHT", number)
-        seeds += night.fresh(4, 100)
+        monkeypatch.setattr(nightly_seeds, "NIGHT", number)
+        seeds += nightly_seeds.fresh(4, 100)
     assert seeds == [*range(100, 112)]
 
 

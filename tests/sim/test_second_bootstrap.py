@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.sim.client_network import CallStatus
-from tests.sim.directed import DirectedCluster, directed
 from tests.sim.process import Process
+from tests.sim.scripted_cluster import DirectedCluster, directed
 from tests.sim.test_lost_disks import ACKNOWLEDGED_VALUE, add, link, read, write
 
 

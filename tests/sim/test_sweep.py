@@ -10,7 +10,7 @@ import pytest
 from tests.sim import counts
 from tests.sim.disk import CrashPolicy
 from tests.sim.sweep import CRASHES, record_workload, sweep, sweep_recoveries
-from tests.support.night import fresh
+from tests.support.nightly_seeds import fresh
 
 pytestmark = pytest.mark.sim
 

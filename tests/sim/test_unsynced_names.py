@@ -14,7 +14,7 @@ from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import EMPTY_HARD_STATE, Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.solo import SoloHost, SoloMember, solo_config
+from tests.sim.single_member import SoloHost, SoloMember, solo_config
 
 DIRECTORY = Path("/wal")
 ENTRY = Entry(1, 1, EntryKind.NORMAL, b"acknowledged" * 100)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.support.builds import environment
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 __all__ = (
     "CALLING_SERVICE",

@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.support.quiet import QUIET, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
+from tests.support.time_limits import QUIET, within_s
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"

@@ -21,7 +21,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 
 __all__ = ("CHROMIUM", "Browser", "Tab", "browser")
 

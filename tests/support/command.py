@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 from tests.support.builds import ROOT
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 __all__ = ("kvstore",)
 

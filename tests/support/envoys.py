@@ -23,7 +23,7 @@ import pytest
 
 from kvstore.agent import launch
 from tests.support.certificates import CertificateAuthority
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 ORDER = ("Cluster", "ClusterLoadAssignment", "Listener", "RouteConfiguration")
 WILD = ("Cluster", "Listener")

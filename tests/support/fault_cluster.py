@@ -20,9 +20,9 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
 from tests.support.proxy import PeerProxy
-from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.time_limits import within_s
 
 _LOCAL_LIST = rpc_pb2.MemberListRequest(linearizable=False)
 

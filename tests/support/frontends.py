@@ -17,7 +17,7 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer

@@ -35,8 +35,8 @@ from tests.linear.history import (
     WatchRecord,
     WatchResponse,
 )
-from tests.support.quiet import QUIET, within_s
 from tests.support.rpc import Rpc
+from tests.support.time_limits import QUIET, within_s
 
 __all__ = ("Load", "replayed")
 

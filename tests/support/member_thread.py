@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
 from kvstore.frontends.ext_authz.service import QuotaService
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.mesh.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.mesh.proxies import Proxy
 from kvstore.model.names import ServiceName

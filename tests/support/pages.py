@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 __all__ = ("Command", "Page", "OutputMatcher", "normalize")
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.builds import environment
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 # KVSTORE_TEST_SERVER=etcd runs the tests against Debian's etcd, to validate the tests themselves.
 KVSTORE = tuple(

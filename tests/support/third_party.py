@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
-from tests.support.quiet import until
 from tests.support.servers import Cluster, Server
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 SOURCES = ROOT / "tests" / "compat" / "clients"

@@ -12,9 +12,9 @@ from itertools import islice
 import grpc
 
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import QUIET, until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server
+from tests.support.time_limits import QUIET, until, within_s
 
 PAUSE_S = 0.01 if os.environ.get(QUIET) else 0.03
 """Delay between a thread's writes. It is longer while other tests compete for the CPU."""

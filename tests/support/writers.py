@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 from kvstore.client import Client
 from kvstore.client.errors import KvError
-from tests.support.quiet import QUIET
 from tests.support.servers import Cluster
+from tests.support.time_limits import QUIET
 
 __all__ = ("ELECTION_S", "Writers")
 

@@ -16,8 +16,8 @@ import pytest
 
 from kvstore.base.faults import CHOICES, POINTS
 from kvstore.mesh.proxyless.bootstrap import XdsServer, bootstrap
-from tests.support.quiet import within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import within_s
 
 ROOT = Path(__file__).resolve().parents[2]
 ALL_DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -264,7 +264,7 @@ def test_flags_exist(path: Path) -> None:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_commands_exist(path: Path) -> None:
-    table = text_of(ROOT / "kvstore" / "cli" / "table.py")
+    table = text_of(ROOT / "kvstore" / "cli" / "command_table.py")
     text = "\n".join([*spans(path), *(blocks(path).split("\n"))])
     named = re.findall(r"^(?:\$ )?kvstore (?:--\S+ )*([a-z][a-z-]*)", text, re.MULTILINE)
     missing = {command for command in named if f'"{command}"' not in table}

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import preloaded
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 COMMAND = [sys.executable, "-m", "kvstore.cli.main"]
 

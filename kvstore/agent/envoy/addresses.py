@@ -14,7 +14,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.agent.envoy.claims import Claims
+from kvstore.agent.envoy.port_claims import Claims
 
 __all__ = ("ReservedAddresses", "is_ip", "listening_ip", "format_address")
 

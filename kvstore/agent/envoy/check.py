@@ -24,7 +24,7 @@ ReportState = Callable[[CheckStatus, str], None]
 class EnvoyState(NamedTuple):
     """The result of one check."""
 
-    standing: CheckStatus
+    status: CheckStatus
     text: str
 
 

@@ -16,8 +16,8 @@ __all__ = (
     "DRAIN_S",
     "STARTUP_EXITS_MAX",
     "STOP_TIMEOUT_S",
-    "GUARD_RETRY_S",
-    "GUARD_TIMEOUT_S",
+    "FIREWALL_RETRY_S",
+    "FIREWALL_TIMEOUT_S",
     "WATCHDOG_S",
     "HEAP_BYTES_MAX",
     "IDENTITY_RETRY_S",
@@ -122,7 +122,7 @@ DRAIN_S: Final = 86_400
 DRAIN_GATEWAY_S: Final = 600
 """Drain time for a gateway. It is shorter because the update may now require client
 certificates."""
-GUARD_TIMEOUT_S: Final = 10.0
+FIREWALL_TIMEOUT_S: Final = 10.0
 """How long a new sidecar waits for a transparent agent to block its ports before it warns."""
-GUARD_RETRY_S: Final = 0.2
+FIREWALL_RETRY_S: Final = 0.2
 """Delay before reconnecting to a transparent agent that closed the connection."""

@@ -51,7 +51,7 @@ class Envoy:
         `report` receives each long-lived connection report and Envoy's PID. `inherited` returns
         file descriptors for Envoy to hold open.
         """
-        self.log = EnvoyLog(report=lambda connection: report(connection, self._program.pid))
+        self.log = EnvoyLog(report=lambda connection: report(connection, self._process.pid))
         self.exited = asyncio.Event()
         """Set whenever Envoy exits unexpectedly."""
         self.exit_count = 0
@@ -63,7 +63,7 @@ class Envoy:
         self._argv = (binary, "-c", str(bootstrap), *_FLAGS, *flags, "--log-format", FORMAT)
         self._stop_with_agent = stop_with_agent
         self._inherited = inherited
-        self._program = self._make()
+        self._process = self._make()
         self._supervisor: asyncio.Task[None] | None = None
         self._kill = asyncio.Event()
 
@@ -78,11 +78,11 @@ class Envoy:
 
     @property
     def is_running(self) -> bool:
-        return self._program.running
+        return self._process.running
 
     async def start(self) -> None:
         """Starts Envoy and restarts it whenever it exits. Raises StartError."""
-        await self._program.start()
+        await self._process.start()
         self._supervisor = asyncio.create_task(self._supervise(), name="envoy")
 
     async def stop(self) -> None:
@@ -92,9 +92,9 @@ class Envoy:
         self._supervisor.cancel()
         await asyncio.gather(self._supervisor, return_exceptions=True)
         self.log.is_stopping = True
-        if self._program.running:
-            forwarding = asyncio.create_task(self.log.forward(self._program.log))
-            await self._program.stop(signal.SIGTERM, limits.STOP_TIMEOUT_S, self._kill)
+        if self._process.running:
+            forwarding = asyncio.create_task(self.log.forward(self._process.log))
+            await self._process.stop(signal.SIGTERM, limits.STOP_TIMEOUT_S, self._kill)
             await forwarding
         _LOG.info("envoy stopped")
 
@@ -103,21 +103,21 @@ class Envoy:
         backoff_s = limits.RESTART_MIN_S
         while True:
             started_at = clock()
-            if self._program.running:
-                await self.log.forward(self._program.log)
-                await self._program.wait()
+            if self._process.running:
+                await self.log.forward(self._process.log)
+                await self._process.wait()
                 if self.is_replaced:
                     return
-                _LOG.warning("envoy %s; restarting", self._program.exit_description)
+                _LOG.warning("envoy %s; restarting", self._process.exit_description)
                 self.exit_count += 1
                 self.exited.set()
             if clock() - started_at > limits.STABLE_S:
                 backoff_s = limits.RESTART_MIN_S
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
-            self._program = self._make()
+            self._process = self._make()
             try:
-                await self._program.start()
+                await self._process.start()
             except StartError as error:
                 _LOG.error("%s; retrying", error.message)
 

@@ -59,14 +59,14 @@ class Gateway:
         """`config` must have an ID and an address. Raises StartError."""
         assert config.edge is not None
         self._edge = config.edge
-        self.program = replace(config, metadata={**labels_of(config.edge), **config.metadata})
-        self.registered = self.program
+        self.application = replace(config, metadata={**labels_of(config.edge), **config.metadata})
+        self.registered = self.application
         """The registration to publish, final once the gateway is open."""
-        self.program_ip: Final = config.address
+        self.application_ip: Final = config.address
         self.environment: Mapping[str, str] = {}
         self._client = client
         binary = find_envoy(self._edge.envoy)
-        self._proxy = Proxy(self.program, client, binary, stop_with_agent=stop_with_agent)
+        self._proxy = Proxy(self.application, client, binary, stop_with_agent=stop_with_agent)
         self.admin: Final = self._proxy.admin
         self.issuers: Final = self._proxy.issuers
         self._check: EnvoyCheck | None = None
@@ -84,9 +84,9 @@ class Gateway:
 
         def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
             return bootstrap(
-                self.program,
+                self.application,
                 edge,
-                members=proxy.members.cluster(self.program.id),
+                members=proxy.members.cluster(self.application.id),
                 admin=socket,
                 identity=identity,
                 authorities=system_ca_bundle(),
@@ -102,7 +102,7 @@ class Gateway:
         if proxy.members.has_login:
             proxy.spawn(self._keep_token_valid(), "token")
         if edge.tcp_ports:
-            own = ServiceName(self.program.namespace, self.program.service)
+            own = ServiceName(self.application.namespace, self.application.service)
             proxy.spawn(allocate_ports(self._client, edge.tcp_ports, own), "ports")
 
     async def _with_report(self) -> ServiceConfig:
@@ -112,11 +112,11 @@ class Gateway:
             await self._credentials.reports() if self._credentials else (GatewayReport(),) * 2
         )
         metadata = with_report(
-            {**self.program.metadata, **self._proxy.tls_metadata},
+            {**self.application.metadata, **self._proxy.tls_metadata},
             replace(complete, ports=ports),
             replace(in_use, ports=ports),
         )
-        return replace(self.program, metadata=metadata)
+        return replace(self.application, metadata=metadata)
 
     async def _update_report(self, change: UpdateRegistration) -> None:
         while True:
@@ -178,7 +178,7 @@ class Gateway:
         # `retry_identity` may publish an outdated report; the next scan corrects it.
         self._proxy.retry_identity(self.registered, partial(self._publish, change))
         self._proxy.spawn(self._update_report(change), "report")
-        self._check = EnvoyCheck(self._proxy, self.program.service)
+        self._check = EnvoyCheck(self._proxy, self.application.service)
         await self._check.run(report)
 
     async def drain(self, timeout_s: float, *, all_acknowledged: bool) -> None:

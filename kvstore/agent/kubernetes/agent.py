@@ -20,9 +20,9 @@ from kvstore.agent.importer.plan import ImportPlan, display_name, is_copy
 from kvstore.agent.importer.source import SourceSnapshot
 from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api
+from kvstore.agent.kubernetes.from_kubernetes import KubernetesSource, ServiceSelector
 from kvstore.agent.kubernetes.objects import ObjectCache
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
-from kvstore.agent.kubernetes.registering import KubernetesSource, ServiceSelector
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.model.names import SERVICES_PREFIX

@@ -15,14 +15,14 @@ from typing import Final
 from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api, ApiStatusError
+from kvstore.agent.kubernetes.from_kubernetes import SERVICE_NAME
 from kvstore.agent.kubernetes.objects import Name, Object, ObjectCache, name_of
-from kvstore.agent.kubernetes.publishing import (
+from kvstore.agent.kubernetes.to_kubernetes import (
     DesiredObjects,
     desired_objects,
     is_managed,
     with_fields,
 )
-from kvstore.agent.kubernetes.registering import SERVICE_NAME
 from kvstore.client.recipes.tree import TreeEvent
 from kvstore.model.instances import Instance, decode
 from kvstore.model.names import ValidationError, split_key

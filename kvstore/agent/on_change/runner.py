@@ -42,7 +42,7 @@ class OnChangeRunner:
         self._files = files
         self._timeout_s = connection_of(client).timeout_s
         self._changed = asyncio.Event()
-        self._program: ChildProcess | None = None
+        self._process: ChildProcess | None = None
         self._stop = asyncio.Event()
         self._kill = asyncio.Event()
         self._stopped_by = signal.SIGTERM
@@ -72,8 +72,8 @@ class OnChangeRunner:
                 return working.result()
             working.cancel()  # cancel first, so that the stopped command is not retried
             code = 128 + self._stopped_by
-            if self._program is not None:
-                code = await self._program.stop(
+            if self._process is not None:
+                code = await self._process.stop(
                     self._stopped_by, DEFAULT_STOP_TIMEOUT_S, self._kill
                 )
             return code if self._settings.once else 0
@@ -98,8 +98,8 @@ class OnChangeRunner:
         self._stop.set()
 
     def _forward_signal(self, number: int) -> None:
-        if self._program is not None:
-            self._program.signal(number)
+        if self._process is not None:
+            self._process.signal(number)
 
     # ---- scheduling ----------------------------------------------------------------------------
 
@@ -206,12 +206,12 @@ class OnChangeRunner:
         with tempfile.TemporaryFile() as stdin:
             stdin.write(payload)
             stdin.seek(0)
-            program = ChildProcess(
+            process = ChildProcess(
                 self._settings.command, environment, stop_with_agent=False, stdin=stdin
             )
-            self._program = program
-            await program.start()
-        code = await program.wait()
+            self._process = process
+            await process.start()
+        code = await process.wait()
         if code:
-            _LOG.warning("%s %s", program.name, program.exit_description)
+            _LOG.warning("%s %s", process.name, process.exit_description)
         return code

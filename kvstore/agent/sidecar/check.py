@@ -50,7 +50,7 @@ class SidecarCheck(EnvoyCheck):
             )
         if self._is_transparent:
             return READY
-        listens, exposed = await asyncio.to_thread(self._program_listens)
+        listens, exposed = await asyncio.to_thread(self._application_listens)
         if exposed and is_strict:
             return self._reject(
                 CheckStatus.DEGRADED,
@@ -76,7 +76,7 @@ class SidecarCheck(EnvoyCheck):
             raise RegistrationRejectedError(f"cannot register {self._config.service}: {text}")
         return EnvoyState(status, text)
 
-    def _program_listens(self) -> tuple[bool, str]:
+    def _application_listens(self) -> tuple[bool, str]:
         """Returns whether the application is listening, and its non-loopback addresses."""
         listeners = [
             (address, port)

@@ -54,26 +54,26 @@ class Sidecar:
         client: AsyncClient,
         *,
         stop_with_agent: bool,
-        has_program: bool = True,
+        has_process: bool = True,
         local_services: Iterable[ServiceConfig] = (),
         shared: SharedEnvoy | None = None,
         agent_ports: Iterable[OpenPort] = (),
     ) -> None:
         """`config` is the user's configuration, with an ID and an address. Raises StartError.
 
-        `has_program` is whether the agent starts the application, and `local_services` are all of
+        `has_process` is whether the agent starts the application, and `local_services` are all of
         the agent's services. Without `shared`, the sidecar runs a dedicated Envoy. `agent_ports`
         are the agent's own listeners.
         """
-        self.program = replace(config, checks=config.checks or (Check(TcpProbe()),))
+        self.application = replace(config, checks=config.checks or (Check(TcpProbe()),))
         """The service with the application's own ports. The default health check is a TCP check."""
-        self.registered = self.program
+        self.registered = self.application
         """The registration to publish, final once the sidecar is open."""
-        self.program_ip: Final = LOOPBACK
+        self.application_ip: Final = LOOPBACK
         self.environment: Mapping[str, str] = {}
         """Environment variables for the application."""
         self._mesh = config.mesh or MeshConfig()
-        self._uses_same_port = self._mesh.transparent and has_program
+        self._uses_same_port = self._mesh.transparent and has_process
         """Whether the application has its own network namespace, so that the sidecar can use the
         same port."""
         self._client = client
@@ -83,15 +83,17 @@ class Sidecar:
         """Set if the application's traffic is intercepted transparently."""
         self._proxy: ProxiedInstance
         if shared:
-            self._proxy = shared.slot(self.program)
+            self._proxy = shared.slot(self.application)
         else:
             binary = find_envoy(self._mesh.envoy)
-            own = Proxy(self.program, client, binary, stop_with_agent=stop_with_agent)
+            own = Proxy(self.application, client, binary, stop_with_agent=stop_with_agent)
             self._proxy = own
             if self._mesh.transparent:
                 from kvstore.agent.transparent.interception import Interception
 
-                self.interception = Interception(self.program, client, own, has_program=has_program)
+                self.interception = Interception(
+                    self.application, client, own, has_process=has_process
+                )
         self.admin: Final = self._proxy.admin
         self.issuers: Final = self._proxy.issuers
         self.claims: Final = self._proxy.reserved.claims
@@ -112,11 +114,11 @@ class Sidecar:
             context = self.interception.extend_context(context)
         else:
             routes = await allocate_upstreams(
-                self.program, self._client, proxy.reserved, self._local_services
+                self.application, self._client, proxy.reserved, self._local_services
             )
             upstreams = [route.upstream for route in routes]
             proxy_port = proxy.reserved.reserve_port(LOOPBACK, 0)
-            await self.claims.add_private((*self.program.ports.values(), proxy_port))
+            await self.claims.add_private((*self.application.ports.values(), proxy_port))
             context = replace(
                 context,
                 outbound=tuple(each for route in routes for each in route.outbound),
@@ -124,15 +126,17 @@ class Sidecar:
             )
         self.registered = self._as_registered(context.inbound)
         hosts = proxy.members.hosts
-        self.environment = variables(self.program.port, upstreams, context.proxy, hosts, os.environ)
+        self.environment = variables(
+            self.application.port, upstreams, context.proxy, hosts, os.environ
+        )
         self._check = SidecarCheck(
-            self.program, proxy, is_transparent=self.interception is not None
+            self.application, proxy, is_transparent=self.interception is not None
         )
 
         def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
             now = self.interception.extend_context(context) if self.interception else context
             now = replace(now, identity=identity)
-            return bootstrap(self.program, now, proxy.members.cluster(), socket)
+            return bootstrap(self.application, now, proxy.members.cluster(), socket)
 
         await proxy.start(build_bootstrap, context.listens)
         proxy.report_traffic()
@@ -143,9 +147,9 @@ class Sidecar:
 
         If the application has its own network namespace, the sidecar uses the same port number.
         """
-        ip = listening_ip(self.program.address)
+        ip = listening_ip(self.application.address)
         inbound = []
-        for name, port in self.program.ports.items():
+        for name, port in self.application.ports.items():
             configured = self._mesh.ports.get(name)
             preferred = port if self._uses_same_port else offset_port(port)
             taken = self._proxy.reserved.reserve_port(ip, configured or preferred)
@@ -158,20 +162,20 @@ class Sidecar:
     def _as_registered(self, inbound: tuple[Inbound, ...]) -> ServiceConfig:
         application_ports = " ".join(f"{each.name}={each.port}" for each in inbound)
         return replace(
-            self.program,
+            self.application,
             ports={each.name: each.listen for each in inbound},
             metadata={
-                **self.program.metadata,
+                **self.application.metadata,
                 APP_PORTS_KEY: application_ports,
                 **self._proxy.tls_metadata,
             },
         )
 
     def _log_addresses(self, upstreams: Iterable[UpstreamAddress]) -> None:
-        program, registered = self.program, self.registered
+        application, registered = self.application, self.registered
         _LOG.info(
             "the sidecar of %s accepts inbound traffic at %s",
-            program.service,
+            application.service,
             format_address(registered.address, registered.port),
         )
         for variable_prefix, ip, ports in upstreams:
@@ -200,7 +204,7 @@ class Sidecar:
             return
         _LOG.info(
             "draining %s for %.1f s because not all clients acknowledged",
-            self.program.service,
+            self.application.service,
             timeout_s,
         )
         await asyncio.sleep(timeout_s)

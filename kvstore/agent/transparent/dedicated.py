@@ -9,13 +9,13 @@ from typing import Any, Final
 
 from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.transparent import enter, files
-from kvstore.agent.transparent.host_guard import HostGuard
+from kvstore.agent.transparent import enter, resolver_files
 from kvstore.agent.transparent.limits import NAME_SERVER
 from kvstore.agent.transparent.network import NetworkNamespace
+from kvstore.agent.transparent.network_commands import run_tools
+from kvstore.agent.transparent.port_firewall import PortFirewall
 from kvstore.agent.transparent.prober import NamespaceProber
 from kvstore.agent.transparent.rules import NamespaceConfig, commands, rules
-from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult
@@ -35,7 +35,7 @@ class DedicatedNetwork:
         self._etc = directory / "etc"
         self._rules = directory / "rules.nft"
         self._network = NetworkNamespace()
-        self._guard = HostGuard((config.mesh or MeshConfig()).host_ports, self._install)
+        self._firewall = PortFirewall((config.mesh or MeshConfig()).host_ports, self._install)
         self._prober: NamespaceProber | None = None
 
     @property
@@ -53,7 +53,7 @@ class DedicatedNetwork:
         del inbound  # only Envoy can reach the application
         self._write_files()
         await self._network.open([*commands(self._own), ("nft", "-f", str(self._rules))])
-        await self._guard.open()
+        await self._firewall.open()
         self._prober = NamespaceProber(self._network, self.command_prefix)
 
     async def _install(self, text: str) -> None:
@@ -72,7 +72,7 @@ class DedicatedNetwork:
 
     async def close(self) -> None:
         """Releases the namespace, which persists while other processes use it."""
-        await self._guard.close()
+        await self._firewall.close()
         if self._prober is not None:
             await self._prober.close()
         await self._network.close()
@@ -83,9 +83,11 @@ class DedicatedNetwork:
         self._etc.mkdir()
         try:
             host_config = (_ETC / "resolv.conf").read_text()
-            overrides = {"resolv.conf": files.resolv_conf(host_config, self._config.namespace)}
+            overrides = {
+                "resolv.conf": resolver_files.resolv_conf(host_config, self._config.namespace)
+            }
             if (switch := _ETC / "nsswitch.conf").exists():
-                overrides["nsswitch.conf"] = files.switch_conf(switch.read_text())
+                overrides["nsswitch.conf"] = resolver_files.switch_conf(switch.read_text())
         except OSError as error:
             raise StartError(
                 AgentExit.FAILED, f"--transparent: {error.filename}: {error.strerror}"

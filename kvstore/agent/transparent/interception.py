@@ -26,11 +26,11 @@ from kvstore.agent.sidecar.environment import UpstreamAddress
 from kvstore.agent.sidecar.upstreams import parse_upstreams
 from kvstore.agent.transparent import limits
 from kvstore.agent.transparent.dedicated import DedicatedNetwork
-from kvstore.agent.transparent.files import name_servers
 from kvstore.agent.transparent.hosts import Hosts
 from kvstore.agent.transparent.resolver import Resolver
+from kvstore.agent.transparent.resolver_files import name_servers
 from kvstore.agent.transparent.rules import NamespaceConfig
-from kvstore.agent.transparent.shared import SharedNetwork
+from kvstore.agent.transparent.shared_namespace import SharedNetwork
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.envoy.names import CALL
@@ -49,16 +49,16 @@ class Interception:
     """Traffic interception for one application. Must be closed, even if `open` fails."""
 
     def __init__(
-        self, config: ServiceConfig, client: AsyncClient, proxy: Proxy, *, has_program: bool
+        self, config: ServiceConfig, client: AsyncClient, proxy: Proxy, *, has_process: bool
     ) -> None:
-        """Without `has_program`, the application is in another container that shares the agent's
+        """Without `has_process`, the application is in another container that shares the agent's
         network namespace."""
         self._config = config
         self._proxy = proxy
         self._own = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
         self._network: DedicatedNetwork | SharedNetwork = (
             DedicatedNetwork(config, self._own, proxy.directory)
-            if has_program
+            if has_process
             else SharedNetwork(proxy.directory, _name_servers())
         )
         self._hosts = Hosts(config.namespace, client, self._announce)

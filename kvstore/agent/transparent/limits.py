@@ -10,7 +10,7 @@ __all__ = (
     "LISTENER_POLL_S",
     "LISTENER_TIMEOUT_S",
     "GROUP",
-    "GUARD_POLL_S",
+    "FIREWALL_POLL_S",
     "REFRESH_S",
     "LISTEN_PORT",
     "LOOKUP_TIMEOUT_S",
@@ -37,7 +37,7 @@ NAME_SERVER: Final = "127.0.0.53"
 
 SETUP_S: Final = 10.0
 """Timeout for setting up the network."""
-GUARD_POLL_S: Final = 1.0
+FIREWALL_POLL_S: Final = 1.0
 """Polling interval for the host's addresses and claimed ports."""
 DNS_TIMEOUT_S: Final = 4.0
 """Total timeout for the host's name servers. Resolvers retry after 5 s."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.agent.transparent.enter import CLONE_NEWNET
-from kvstore.agent.transparent.tools import failed, run_tools
+from kvstore.agent.transparent.network_commands import failed, run_tools
 
 __all__ = ("NetworkNamespace",)
 

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES
+from kvstore.agent.envoy.port_claims import SIDECAR_ADDRESSES
 from kvstore.agent.sidecar.check import listening_at
 from kvstore.agent.transparent.network import NetworkNamespace
 from kvstore.base.listeners import ConnectionListener

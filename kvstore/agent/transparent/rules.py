@@ -9,7 +9,7 @@ then dispatch each TCP connection by its destination:
     anything else                                 Envoy
 
 Envoy connects from the host's network, so the chain `host` rejects connections to the private ports
-of other workloads (`kvstore.agent.transparent.host_guard`). It sees every packet for Envoy, not
+of other workloads (`kvstore.agent.transparent.port_firewall`). It sees every packet for Envoy, not
 only the first, so a connection that was opened before a port became private is reset too.
 
 Only TCP is redirected. Other traffic to remote addresses is rejected, so the application gets an
@@ -31,7 +31,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.agent.config import OpenPort
-from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES, HostPorts
+from kvstore.agent.envoy.port_claims import SIDECAR_ADDRESSES, HostPorts
 from kvstore.agent.transparent.limits import (
     DNS_PORT,
     GROUP,

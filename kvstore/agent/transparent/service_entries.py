@@ -14,8 +14,8 @@ from kvstore.client import mesh
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.mesh.common_types import ServicePort, is_visible
-from kvstore.mesh.entries import KubernetesService, ServiceEntry
 from kvstore.mesh.names import DocumentName, Host, covers, document_key
+from kvstore.mesh.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
 
 __all__ = ("ServiceEntryHosts",)
@@ -54,7 +54,7 @@ class ServiceEntryHosts:
             resources = [
                 resource for kind in _KINDS for resource in await self._list_resources(kind)
             ]
-            await load("kvstore.mesh.reading")
+            await load("kvstore.mesh.manifest_parser")
             self._ports = {
                 name: {each.name or str(each.number): each.number for each in ports}
                 for resource in reversed(resources)
@@ -81,7 +81,7 @@ class ServiceEntryHosts:
         return list(response.documents)
 
     def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
-        from kvstore.mesh.reading import decode
+        from kvstore.mesh.manifest_parser import decode
 
         name = DocumentName(resource.name.namespace, resource.name.name)
         try:

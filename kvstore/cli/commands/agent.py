@@ -18,8 +18,8 @@ from kvstore.agent.config import (
     ConfigError,
     MeshConfig,
     ServiceConfig,
+    check_commands,
     check_label,
-    check_programs,
     check_seconds,
     default_id,
     distinct_checks,
@@ -152,8 +152,8 @@ def _settings(session: Session, **options: Any) -> tuple[str, Host]:
         namespace=check_label(options["namespace"]),
         zone=options["zone"],
         region=options["region"],
-        ttl_s=int(check_seconds(options["ttl"], minimum=1.0, whole=True)),
-        grace_s=int(check_seconds(options["grace"], whole=True)),
+        ttl_s=int(check_seconds(options["ttl"], minimum=1.0, integer=True)),
+        grace_s=int(check_seconds(options["grace"], integer=True)),
     )
 
 
@@ -535,7 +535,7 @@ def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | Non
 
 def _with_defaults(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     """Fills in default addresses and instance IDs."""
-    check_programs(config)
+    check_commands(config)
     for account in filter(None, (config.run_as, *(each.run_as for each in config.services))):
         check_privileges(account)
     address = ""

@@ -11,7 +11,7 @@ import click
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes
 from kvstore.cli.exits import CliError, bad_args
-from kvstore.cli.held_command import run_while_held
+from kvstore.cli.leased_command import run_while_held
 from kvstore.cli.options import CleanUpCommand
 from kvstore.cli.signals import termination_interrupts
 

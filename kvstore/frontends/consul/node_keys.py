@@ -25,7 +25,7 @@ from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
 from kvstore.registry.authorization import permit_key
 from kvstore.registry.errors import CONTENDED
-from kvstore.registry.reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member

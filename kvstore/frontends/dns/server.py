@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from prometheus_client.registry import Collector
 
 from kvstore.frontends.dns.authorization import UserSource
-from kvstore.frontends.dns.budget import BackgroundWorker, TimeBudget
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
 from kvstore.frontends.dns.prepared_queries import PreparedQueries
 from kvstore.frontends.dns.remote_cache import RemoteCache
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.tcp import TcpEndpoint
+from kvstore.frontends.dns.time_budget import BackgroundWorker, TimeBudget
 from kvstore.frontends.dns.udp import UdpEndpoint
 from kvstore.frontends.federation.datacenters import Datacenters
 from kvstore.registry.catalog import Catalog

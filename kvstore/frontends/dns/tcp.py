@@ -12,10 +12,10 @@ from typing import cast
 from kvstore.base.listeners import ConnectionListener
 from kvstore.base.request_budget import BufferReservation
 from kvstore.errors import EtcdError
-from kvstore.frontends.dns.budget import TimeBudget
 from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S, TIME_SLICE_S
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Responder
+from kvstore.frontends.dns.time_budget import TimeBudget
 
 __all__ = ("TcpConnection", "TcpEndpoint")
 

@@ -15,10 +15,10 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
-from kvstore.frontends.dns.budget import TimeBudget
 from kvstore.frontends.dns.limits import QUERY_BYTES_MAX, TIME_SLICE_S
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Deferred, Responder
+from kvstore.frontends.dns.time_budget import TimeBudget
 
 __all__ = ("UdpEndpoint",)
 

@@ -19,11 +19,11 @@ from kvstore.base.async_import import load
 from kvstore.frontends.ext_authz.limits import CLOSE_S
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
-from kvstore.frontends.grpc.services.wiring import GrpcApi
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
-    from kvstore.frontends.ext_authz.wiring import QuotaComponents
+    from kvstore.frontends.ext_authz.components import QuotaComponents
 
 __all__ = ("QuotaCollector", "QuotaService")
 
@@ -77,8 +77,8 @@ class QuotaService:
 
     async def components(self) -> QuotaComponents:
         """Returns the quota components, creating them on first use."""
-        await load("kvstore.frontends.ext_authz.wiring")
-        from kvstore.frontends.ext_authz.wiring import QuotaComponents
+        await load("kvstore.frontends.ext_authz.components")
+        from kvstore.frontends.ext_authz.components import QuotaComponents
 
         # Wait for the catalog, so that an existing client is not reported as unknown.
         await self._catalog.wait_ready()

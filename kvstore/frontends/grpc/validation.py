@@ -25,7 +25,7 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
-from kvstore.frontends.grpc.nesting import nesting_depth
+from kvstore.frontends.grpc.txn_depth import nesting_depth
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvstore.frontends.federation.datacenters import Datacenters
 from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.wiring import MeshComponents
+from kvstore.frontends.grpc.services.method_table import MeshComponents
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.node import Node

@@ -25,7 +25,7 @@ from kvstore.frontends.xds.limits import (
 )
 from kvstore.frontends.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.mesh.envoy.backends import Outline, outline_of
-from kvstore.mesh.envoy.gateway.unserved import unserved_listeners
+from kvstore.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.resources import BuildResult, Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation

@@ -15,7 +15,7 @@ from kvstore.base.async_import import load
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.frontends.grpc.authentication import carries_token
 from kvstore.frontends.grpc.call import StreamWriter
-from kvstore.frontends.grpc.services.wiring import GrpcApi
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:

@@ -316,7 +316,7 @@ class InboundPolicies:
         self._context = context
         self._inbound = inbound
         self._documents = authorization_policies_of(
-            context.world.policies, context.client.namespace, context.caller.labels
+            context.push.policies, context.client.namespace, context.caller.labels
         )
         for each in self._documents:
             context.depend_on(each)
@@ -362,7 +362,7 @@ class InboundPolicies:
     ) -> Authorizer | None:
         """Returns the authorizer that a policy calls, or None if it has none or cannot call it."""
         spec = document.spec
-        settings = self._context.world.policies.settings_document
+        settings = self._context.push.policies.settings_document
         if spec.action is not Action.CUSTOM or spec.dry_run or settings is None:
             return None
         self._context.depend_on(settings)
@@ -378,13 +378,13 @@ class InboundPolicies:
         """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
         context = self._context
         documents = request_authentications_of(
-            context.world.policies, context.client.namespace, context.caller.labels
+            context.push.policies, context.client.namespace, context.caller.labels
         )
         for each in documents:
             context.depend_on(each)
         ports = (self._inbound.port, self._inbound.to.port)
         rules = jwt_rules_of(
-            context.world.policies, context.client.namespace, context.caller.labels, ports
+            context.push.policies, context.client.namespace, context.caller.labels, ports
         )
         found = authentication(
             rules.common, rules.by_host, agent_fetches=context.client.fetches_keys

@@ -17,11 +17,17 @@ from typing import Final, NamedTuple
 
 from kvstore.mesh.common_types import Protocol, ServicePort, application_ports, protocol_of
 from kvstore.mesh.endpoint_slices import EndpointSlice, targets_of, usable
-from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry, lookup_of
 from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
 from kvstore.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
+from kvstore.mesh.registry_entries import (
+    Endpoint,
+    KubernetesService,
+    Resolution,
+    ServiceEntry,
+    lookup_of,
+)
 from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import identity_of
 from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
@@ -120,7 +126,7 @@ class Backend(NamedTuple):
 
 def backend_of(context: TranslationContext, host: Host, called: int) -> Backend:
     """Returns the backend for callers that use the port `called`."""
-    if named := context.world.policies.kubernetes_by_host.get(host.name):
+    if named := context.push.policies.kubernetes_by_host.get(host.name):
         context.depend_on(named)
         namespace, selector = named.name.namespace, named.spec.selector
         found = (
@@ -149,7 +155,7 @@ def port_of(context: TranslationContext, host: Host, called: int) -> Port:
     """Returns the number and protocol of a port, which is all that routes need. Unlike
     `backend_of`, it does not evaluate a Service's selector, so routes are not rebuilt whenever an
     instance in the namespace changes."""
-    if named := context.world.policies.kubernetes_by_host.get(host.name):
+    if named := context.push.policies.kubernetes_by_host.get(host.name):
         context.depend_on(named)
         return _declared_backend(host, named.name.namespace, named.spec.ports, called, (), ()).port
     return backend_of(context, host, called).port
@@ -178,7 +184,7 @@ def _with_slices(
     has_others = bool(backend.endpoints) or any(
         is_routable(each.status, unknown=True) for each in backend.instances
     )
-    added = as_endpoints(context.world.policies, service, usable(targets, has_others=has_others))
+    added = as_endpoints(context.push.policies, service, usable(targets, has_others=has_others))
     return backend._replace(endpoints=[*backend.endpoints, *added])
 
 

@@ -16,7 +16,6 @@ from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpPro
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.credentials import Credential
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, Port
 from kvstore.mesh.envoy.endpoints import IN_MESH
 from kvstore.mesh.envoy.filters import DNS_CACHE
@@ -39,6 +38,7 @@ from kvstore.mesh.envoy.traffic_policy import (
     panic_threshold,
 )
 from kvstore.mesh.precedence import mutual_tls_of
+from kvstore.mesh.registry_entries import Resolution
 from kvstore.mesh.traffic import (
     ClientTls,
     ClientTlsMode,
@@ -181,7 +181,7 @@ def _encrypt(
         return
     if tls and tls.mode is ClientTlsMode.DISABLE:
         return
-    accounts = backend.identities(*context.world.policies.domains)
+    accounts = backend.identities(*context.push.policies.domains)
     sni = f"outbound_.{cluster_name.port}_.{cluster_name.subset}_.{cluster_name.host}"
     mutual = upstream_mutual_tls(context.client.identity, accounts, sni)
     if tls:
@@ -217,7 +217,7 @@ def _is_plaintext(context: TranslationContext, backend: Backend) -> bool:
     their endpoint metadata selects the transport."""
     if backend.entry and backend.entry.is_external:
         return True
-    policies, namespace = context.world.policies, backend.namespace
+    policies, namespace = context.push.policies, backend.namespace
     return mutual_tls_of(policies, namespace) is MutualTls.DISABLE and not any(
         each.spec.selector and each.name.namespace == namespace
         for each in policies.peer_authentications

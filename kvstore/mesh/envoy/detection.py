@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
 from kvstore.mesh.common_types import Labels, ServicePort
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
 from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, request_authentications_of
 from kvstore.mesh.protocols import WellKnown, declares_protocol, well_known_name, well_known_port
+from kvstore.mesh.registry_entries import Resolution
 from kvstore.mesh.routing import Destination, Target, weighted_targets
 from kvstore.mesh.traffic import ClientTlsMode
 
@@ -74,7 +74,7 @@ def detection_of(context: TranslationContext, backend: Backend) -> Detection | N
 
 def service_port(context: TranslationContext, backend: Backend) -> ServicePort | None:
     """Returns the backend's port as a Service or ServiceEntry describes it, if one does."""
-    service = context.world.policies.kubernetes_by_host.get(backend.host.name)
+    service = context.push.policies.kubernetes_by_host.get(backend.host.name)
     ports = service.spec.ports if service else backend.entry.ports if backend.entry else ()
     return next((each for each in ports if each.number == backend.port.number), None)
 

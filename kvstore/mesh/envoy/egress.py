@@ -17,7 +17,7 @@ def blocking_policy(
 ) -> Document[EgressPolicy] | Document[MeshSettings] | None:
     """Returns the resource that blocks egress to a host or, without `host`, to all undeclared
     hosts. Returns None if egress is allowed."""
-    document = egress_policy_of(context.world.policies, context.caller)
+    document = egress_policy_of(context.push.policies, context.caller)
     if document is None or (host and host.service):
         return None
     context.depend_on(document)

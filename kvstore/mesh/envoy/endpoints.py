@@ -33,7 +33,6 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import Labels, matches_labels
-from kvstore.mesh.entries import NO_LOCALITY, Locality, Resolution
 from kvstore.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.mesh.envoy.messages import embedded, number, struct
@@ -47,6 +46,7 @@ from kvstore.mesh.envoy.push_context import (
 )
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
+from kvstore.mesh.registry_entries import NO_LOCALITY, Locality, Resolution
 from kvstore.mesh.traffic import Distribution, LocalityBalance
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
@@ -119,7 +119,7 @@ def _add_instances(
     groups: _Groups, found: Backend, labels: Labels, context: TranslationContext
 ) -> None:
     """Adds registered instances. There may be thousands, so the loop is optimized."""
-    policies = context.world.policies
+    policies = context.push.policies
     chosen = found.instances
     if labels:
         chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
@@ -223,7 +223,7 @@ def _add_endpoints(
         group = groups.of(*each.place[:2], each.labels, each.place.subzone)
         group.weight += each.weight or 1
         in_mesh = each.has_identity and _takes_tls(
-            context.world.policies, found.namespace, each.labels, port
+            context.push.policies, found.namespace, each.labels, port
         )
         group.parts.append(encoded(each.address, port, _HEALTHY, each.weight or 1, in_mesh))
 

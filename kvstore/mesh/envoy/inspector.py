@@ -24,7 +24,7 @@ from kvstore.mesh.envoy.detection import (
     target_backends,
     token_obstacle,
 )
-from kvstore.mesh.envoy.handshakes import denies_all
+from kvstore.mesh.envoy.handshake_authorization import denies_all
 from kvstore.mesh.envoy.limits import (
     DETECTION_MS,
     GREETING_MS,
@@ -114,7 +114,7 @@ def fallback_rules(context: TranslationContext, inbound: Inbound) -> Sequence[Rb
     matches without them. A CUSTOM rule is treated as a DENY rule: its provider would see no request
     and might allow a connection whose requests it would deny.
     """
-    workload = context.world.policies, context.client.namespace, context.caller.labels
+    workload = context.push.policies, context.client.namespace, context.caller.labels
     if token_obstacle(*workload):
         return None
     rules = rules_of(fallback_policies(*workload), inbound, sees_requests=False)

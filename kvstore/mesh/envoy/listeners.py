@@ -45,7 +45,11 @@ from kvstore.mesh.envoy.filters import (
     passthrough_filter,
     request_log,
 )
-from kvstore.mesh.envoy.handshakes import allowed_identities, allows_unauthenticated, may_match
+from kvstore.mesh.envoy.handshake_authorization import (
+    allowed_identities,
+    allows_unauthenticated,
+    may_match,
+)
 from kvstore.mesh.envoy.inspector import (
     HTTP_ALPN,
     TCP_ALPN,
@@ -319,7 +323,7 @@ def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     port = inbound.to.port
     labels = context.caller.labels
     found = peer_authentication_of(
-        context.world.policies, context.client.namespace, labels, port
+        context.push.policies, context.client.namespace, labels, port
     ).document
     if found is None:
         return MutualTls.PERMISSIVE
@@ -347,7 +351,7 @@ def _chains(
             ),
             filters=filters,
             transport_socket=downstream_mutual_tls(
-                identity, allowed_identities(rules, *context.world.policies.domains)
+                identity, allowed_identities(rules, *context.push.policies.domains)
             ),
         )
     if accepted is not MutualTls.STRICT:

@@ -16,12 +16,11 @@ from kvstore.mesh.common_types import (
     matches_labels,
 )
 from kvstore.mesh.endpoint_slices import EndpointSlice
-from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.envoy.limits import BASIS_CACHE_NAMES_MAX, BASIS_CACHE_SIZE
 from kvstore.mesh.envoy.names import split_authority
 from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.mesh.envoy.resources import ANY_HOST, Basis, BuildResult, Reference, Resource
-from kvstore.mesh.gateway_api.existence import backend_exists
+from kvstore.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.mesh.gateway_api.merging import restricted_to
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.model import AnyDocument, Document
@@ -35,6 +34,7 @@ from kvstore.mesh.precedence import (
     virtual_service_of,
     workload_entries_of,
 )
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.routing import HttpRoute, Retries
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.mesh.workloads import labels_of
@@ -123,8 +123,8 @@ class TranslationContext:
     """The context for building one resource. It records every input that is read, so that the
     result can be invalidated when one changes."""
 
-    def __init__(self, world: PushContext, client: XdsClient) -> None:
-        self.world = world
+    def __init__(self, push: PushContext, client: XdsClient) -> None:
+        self.push = push
         self.client = client
         self.caller = client.caller
         self._services: set[ServiceName] = set()
@@ -169,13 +169,13 @@ class TranslationContext:
         if name is None:
             return []
         self._services.add(name)
-        service = self.world.services.get(name)
+        service = self.push.services.get(name)
         return [] if service is None else list(service.instances())
 
     def any_instance(self, name: ServiceName) -> Instance | None:
         """Returns an arbitrary instance of a service. Instances normally share the same ports."""
         self._services.add(name)
-        service = self.world.services.get(name)
+        service = self.push.services.get(name)
         return None if service is None else next(iter(service.instances()), None)
 
     def matching(self, namespace: str, labels: Labels) -> list[Instance]:
@@ -183,7 +183,7 @@ class TranslationContext:
         self._namespaces.add(namespace)
         return [
             instance
-            for name, service in self.world.services.items()
+            for name, service in self.push.services.items()
             if name.namespace == namespace
             for instance in service.instances()
             if matches_labels(labels, labels_of(instance))
@@ -196,20 +196,20 @@ class TranslationContext:
     def all_names(self) -> Iterable[ServiceName]:
         """Returns the names of all services. The caller must check the client's permissions."""
         self._names = True
-        return self.world.services
+        return self.push.services
 
     # ---- resources -----------------------------------------------------------------------------
 
     def entry(self, host: Host) -> Document[ServiceEntry] | None:
         """Returns the ServiceEntry that describes a host."""
-        found = service_entry_of(self.world.policies, host, self.caller).document
+        found = service_entry_of(self.push.policies, host, self.caller).document
         if found:
             self.depend_on(found)
         return found
 
     def workload_entries(self, namespace: str, labels: Labels) -> list[Endpoint]:
         """Returns the WorkloadEntries in a namespace that have these labels."""
-        found = workload_entries_of(self.world.policies, namespace, labels)
+        found = workload_entries_of(self.push.policies, namespace, labels)
         for each in found:
             self.depend_on(each)
         return [each.spec for each in found]
@@ -219,7 +219,7 @@ class TranslationContext:
     ) -> list[Document[EndpointSlice]]:
         """Returns the slices of a Service. They are tracked like its DestinationRules."""
         self.rules_of.add(service.spec.host.name)
-        found = self.world.policies.endpoint_slices.get(service.name, [])
+        found = self.push.policies.endpoint_slices.get(service.name, [])
         for each in found:
             self.depend_on(each)
         return found
@@ -227,7 +227,7 @@ class TranslationContext:
     def rule(self, host: Host) -> DestinationRule | None:
         """Returns the DestinationRule that applies to this caller and host."""
         self.rules_of.add(host.name)
-        found = destination_rule_of(self.world.policies, host, self.caller).document
+        found = destination_rule_of(self.push.policies, host, self.caller).document
         if found is None:
             return None
         self.depend_on(found)
@@ -238,7 +238,7 @@ class TranslationContext:
         found = traffic_policy_of(self.rule(host), subset, port)
         if found.tls or self.client.dialect is not Dialect.GATEWAY:
             return found
-        by_port = self.world.policies.gateway_api.encryption.get(host.name, {})
+        by_port = self.push.policies.gateway_api.encryption.get(host.name, {})
         document = by_port.get(self._name_of(host, port)) or by_port.get("") if by_port else None
         if document is None:
             return found
@@ -247,7 +247,7 @@ class TranslationContext:
 
     def _name_of(self, host: Host, port: int) -> str:
         """Returns a port's name, or an empty string."""
-        if named := self.world.policies.kubernetes_by_host.get(host.name):
+        if named := self.push.policies.kubernetes_by_host.get(host.name):
             return next((each.name for each in named.spec.ports if each.number == port), "")
         instance = self.any_instance(host.service) if host.service else None
         ports = application_ports(instance.ports, instance.metadata) if instance else {}
@@ -256,17 +256,17 @@ class TranslationContext:
     @property
     def retries(self) -> Retries:
         """The retry policy for hosts without a configured route."""
-        document = self.world.policies.settings_document
+        document = self.push.policies.settings_document
         if document and document.spec.default_http_retry_policy:
             self.depend_on(document)
-        return self.world.policies.retries
+        return self.push.policies.retries
 
     @property
     def trusted_hops(self) -> int:
         """The number of proxies in front of this gateway that are trusted to report the client
         address."""
         own = self.client.gateway.trusted_hops if self.client.gateway else 0
-        document = self.world.policies.settings_document
+        document = self.push.policies.settings_document
         if own is not None or document is None:
             return own or 0
         self.depend_on(document)
@@ -278,8 +278,8 @@ class TranslationContext:
         name, may_read = host.service, self.client.may_read
         if name and may_read and not may_read(name):
             return True
-        registered = (name,) if name and self.any_instance(name) else self.world.vacant
-        return backend_exists(self.world.policies, registered, host, self.caller.namespace)
+        registered = (name,) if name and self.any_instance(name) else self.push.vacant
+        return backend_exists(self.push.policies, registered, host, self.caller.namespace)
 
     def resolved(self, route: HttpRoute) -> HttpRoute:
         """Returns a route of the Gateway API without the backends that do not exist; their share
@@ -292,7 +292,7 @@ class TranslationContext:
     def routes(self, host: Host, port: int) -> Routes:
         """Returns this caller's routes to a host. `port` is the destination port, or 0 for any."""
         self.routes_of.add(host.name)
-        found = virtual_service_of(self.world.policies, host, self.caller).document
+        found = virtual_service_of(self.push.policies, host, self.caller).document
         if found is None:
             return Routes()
         self.depend_on(found)

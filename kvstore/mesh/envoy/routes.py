@@ -168,7 +168,7 @@ def application_table(name: str, cluster: str, context: TranslationContext) -> R
     would stay buffered for its whole lifetime.
     """
     client = context.client
-    own = host_of_service(ServiceName(client.namespace, client.service), context.world.domain)
+    own = host_of_service(ServiceName(client.namespace, client.service), context.push.domain)
     retries = retry_policy(_KEEPALIVE_RETRIES, is_hashed=True)
     routes = [
         Route(
@@ -212,7 +212,7 @@ def proxy_table(name: str, context: TranslationContext) -> tuple[RouteConfigurat
             hosts.append(VirtualHost(name=f"{host.name}:{port}", domains=free, routes=routes))
             mirrors.update(maker.mirrors)
     namespaces = {context.client.namespace, *(each.namespace for each in context.service_names())}
-    service = _service_route(namespaces, context.world.domain, context.retries)
+    service = _service_route(namespaces, context.push.domain, context.retries)
     rest = [_TUNNEL, *_reserved_routes(service), service, _PASSTHROUGH_ROUTE]
     hosts.append(VirtualHost(name="others", domains=["*"], routes=rest))
     return table(name, hosts), list(mirrors)
@@ -220,7 +220,7 @@ def proxy_table(name: str, context: TranslationContext) -> tuple[RouteConfigurat
 
 def _configured_hosts(context: TranslationContext) -> list[Host]:
     """Returns the hosts whose configuration needs its own routes."""
-    policies, may_read = context.world.policies, context.client.may_read
+    policies, may_read = context.push.policies, context.client.may_read
     context.routes_of.add(ANY_HOST)
     hosts = {
         host.name: host
@@ -230,12 +230,12 @@ def _configured_hosts(context: TranslationContext) -> list[Host]:
         for host in each.spec.hosts
         if not (may_read and host.service) or may_read(host.service)
     }
-    end = f".svc.{context.world.domain}"
+    end = f".svc.{context.push.domain}"
     patterns = [hosts.pop(name) for name in [*hosts] if name[0] == "*" and name.endswith(end)]
     if patterns:
         # A wildcard would not match the short service names that callers use.
         for service in context.service_names():
-            host = host_of_service(service, context.world.domain)
+            host = host_of_service(service, context.push.domain)
             if any(covers(each.name, host.name) for each in patterns):
                 hosts.setdefault(host.name, host)
     return [hosts[name] for name in sorted(hosts)]

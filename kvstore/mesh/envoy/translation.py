@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy import clusters, listeners, routes, transparent_listener
 from kvstore.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
 from kvstore.mesh.envoy.egress import blocking_policy
@@ -21,7 +20,7 @@ from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.mesh.envoy.gateway.client_certificates import split_cluster_name
 from kvstore.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
-from kvstore.mesh.envoy.gateway.tables import closed_table, gateway_table
+from kvstore.mesh.envoy.gateway.route_configs import closed_table, gateway_table
 from kvstore.mesh.envoy.messages import finished
 from kvstore.mesh.envoy.names import (
     CALL,
@@ -51,6 +50,7 @@ from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.proxyless.dns_clusters import InstanceClusterName
 from kvstore.mesh.proxyless.resources import grpc_cluster, server_listener, target_listener
 from kvstore.mesh.proxyless.resources import routes_of as grpc_routes
+from kvstore.mesh.registry_entries import Resolution
 from kvstore.mesh.routing import HttpMatch, StreamMatch
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
@@ -87,7 +87,7 @@ class Translation:
         domain: str = DOMAIN,
         vacant: Container[ServiceName] = (),
     ) -> None:
-        self._world = PushContext(policies, services, domain, vacant)
+        self._push = PushContext(policies, services, domain, vacant)
         self._traits = traits_of(policies)
         self._calls: tuple[XdsClient | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
         self._calls = None, {}
@@ -101,7 +101,7 @@ class Translation:
         """Returns the listeners for a proxy's wildcard subscription. With their dependencies they
         are all that it needs; it requests other resources by name on demand."""
         names = [
-            listener_name(self._world.host(each.host, client.namespace), each.port)
+            listener_name(self._push.host(each.host, client.namespace), each.port)
             for each in client.calls
         ]
         names += [inbound_name(each.port) for each in client.inbound]
@@ -109,7 +109,7 @@ class Translation:
             names.append(PROXY)
         if client.redirected:
             names.append(REDIRECTED)
-            names += transparent_listener.addressed(self._world.policies, client.namespace)
+            names += transparent_listener.addressed(self._push.policies, client.namespace)
         names += self._gateway_ports_of(client)
         return tuple(Reference(ResourceType.LISTENER, name) for name in names)
 
@@ -117,7 +117,7 @@ class Translation:
         """Builds one resource. The result is empty for an unknown name."""
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
             return _end_of(self.steps(kind, name, client))
-        context = TranslationContext(self._world, client)
+        context = TranslationContext(self._push, client)
         try:
             match kind:
                 case ResourceType.CLUSTER:
@@ -138,7 +138,7 @@ class Translation:
         if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
             return self.build(kind, name, client)
         try:
-            return (yield from self._gateway_routes(name, TranslationContext(self._world, client)))
+            return (yield from self._gateway_routes(name, TranslationContext(self._push, client)))
         except ValidationError:
             return _NOTHING
 
@@ -166,7 +166,7 @@ class Translation:
         cached = self._shared[1]
         if (kind, is_full) not in cached:
             reduced = self._without(kind, client, is_full=is_full)
-            if kind is ResourceType.CLUSTER and self._world.policies.gateway_api.encryption:
+            if kind is ResourceType.CLUSTER and self._push.policies.gateway_api.encryption:
                 reduced = replace(reduced, credentials=client.credentials)
             cached[kind, is_full] = reduced
         return cached[kind, is_full]
@@ -191,7 +191,7 @@ class Translation:
 
     def _is_configured(self, host: str) -> bool:
         """Returns whether any resource names a host, even if only for some namespaces."""
-        policies = self._world.policies
+        policies = self._push.policies
         about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
         return host in policies.entries_by_address or any(each.of(host) for each in about)
 
@@ -200,7 +200,7 @@ class Translation:
         then not go to another host with that name, least of all in plaintext."""
         if host.service is None or self._is_configured(host.name):
             return True
-        accepted = mutual_tls_of(self._world.policies, host.service.namespace)
+        accepted = mutual_tls_of(self._push.policies, host.service.namespace)
         return accepted is MutualTls.STRICT
 
     # ---- clusters and endpoints ----------------------------------------------------------------
@@ -210,10 +210,10 @@ class Translation:
         one that policies refer to."""
         if "|" in name:
             parsed = ClusterName.of(name)
-            host = self._world.host(parsed.host, context.client.namespace)
+            host = self._push.host(parsed.host, context.client.namespace)
             found = backend_of(context, host, parsed.port)
             return parsed._replace(port=found.port.number), found
-        host, port = self._world.authority(name, context.client.namespace)
+        host, port = self._push.authority(name, context.client.namespace)
         found = backend_of(context, host, port)
         if not (found.instances or found.endpoints or found.entry):
             context.routes_of.add(host.name)
@@ -316,7 +316,7 @@ class Translation:
         if name.startswith(INBOUND):
             server = server_listener(name, context)
             return context.result(finished(ResourceType.LISTENER, name, server))
-        host, port = self._world.authority(name, context.client.namespace)
+        host, port = self._push.authority(name, context.client.namespace)
         maker = RouteBuilder(context, port)
         built = target_listener(name, grpc_routes(maker, host))
         listener = finished(ResourceType.LISTENER, name, built)
@@ -328,12 +328,12 @@ class Translation:
         if self._calls[0] is not client:
             # A proxy requests all its listeners in sequence.
             by_key = {
-                (self._world.host(each.host, client.namespace), each.port): each.listen
+                (self._push.host(each.host, client.namespace), each.port): each.listen
                 for each in client.calls
             }
             self._calls = client, by_key
-        host = self._world.host(parsed.host, client.namespace)
-        if client.redirected and parsed.host in self._world.policies.entries_by_address:
+        host = self._push.host(parsed.host, client.namespace)
+        if client.redirected and parsed.host in self._push.policies.entries_by_address:
             return host, (Address(parsed.host, parsed.port),)
         return host, self._calls[1].get((host, parsed.port), ())
 
@@ -345,7 +345,7 @@ class Translation:
             built, needed = listeners.inbound_table(context, inbound)
             return context.result(finished(ResourceType.ROUTES, name, built), _clusters(needed))
         parsed = ListenerName.of(name)
-        host = self._world.host(parsed.host, context.client.namespace)
+        host = self._push.host(parsed.host, context.client.namespace)
         maker = RouteBuilder(context, parsed.port)
         built = routes.host_table(name, host, parsed.port, maker)
         leads_to = _clusters([*maker.clusters, *maker.mirrors])
@@ -356,7 +356,7 @@ class Translation:
     def _gateway_ports_of(self, client: XdsClient) -> Mapping[str, GatewayPort]:
         """Returns a gateway's ports by listener name. A sidecar has none."""
         if self._gateway_ports[0] is not client:
-            self._gateway_ports = client, gateway_ports_of(self._world.policies, client)
+            self._gateway_ports = client, gateway_ports_of(self._push.policies, client)
         return self._gateway_ports[1]
 
     def _gateway_routes(

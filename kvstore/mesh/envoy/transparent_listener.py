@@ -109,7 +109,7 @@ def _described(context: TranslationContext) -> dict[int, list[Network]]:
     """Returns the ServiceEntry addresses by port. An entry without ports is listed under 0, which
     means every port."""
     found: dict[int, list[Network]] = {}
-    for each in context.world.policies.service_entries:
+    for each in context.push.policies.service_entries:
         if each.spec.addresses and is_visible(each.spec.export_to, context.client.namespace):
             context.depend_on(each)
             for port in {port.number for port in each.spec.ports} or {0}:

@@ -14,9 +14,9 @@ from kvstore.mesh.access import Action, AuthorizationPolicy, MutualTls
 from kvstore.mesh.common_types import Labels
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
+from kvstore.mesh.explain.descriptions import describe_rule
 from kvstore.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.mesh.explain.rules import Attributes, Truth, evaluate
-from kvstore.mesh.explain.wording import describe_rule
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DOMAIN, identity_of
@@ -84,7 +84,7 @@ class ConnectionAnalysis:
         """Initializes the analysis. `tls` is the caller's configured TLS policy. A `caller` of None
         means any mesh workload."""
         self._context = context
-        self._policies = context.world.policies
+        self._policies = context.push.policies
         self._backend = backend
         self._tls = tls
         self._caller = caller
@@ -115,7 +115,7 @@ class ConnectionAnalysis:
                 documents,
                 self._caller if connection.has_identity else None,
                 (self._backend.port.number, instance.ports[0]),
-                domain=self._context.world.domain,
+                domain=self._context.push.domain,
                 sees_requests=self._backend.port.protocol.is_http,
                 settings=self._policies.settings,
             )
@@ -134,7 +134,7 @@ class ConnectionAnalysis:
         if not connection.has_identity:
             return "", problem
         caller = self._caller
-        return _principal(caller, self._context.world.domain) if caller else None, problem
+        return _principal(caller, self._context.push.domain) if caller else None, problem
 
     def unenforced(self, sidecars: Container[str]) -> Iterator[ExplainFinding]:
         """Reports instances whose policies are not enforced. An instance with an identity has a

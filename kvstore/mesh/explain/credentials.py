@@ -17,16 +17,16 @@ __all__ = ("unusable_credentials",)
 
 
 def unusable_credentials(
-    world: PushContext, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
+    push: PushContext, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
 ) -> Iterator[ExplainFinding]:
     """Yields a finding for each unusable credential. `listeners` are those with a route to the
     host."""
     running = running_gateways(
         service_view(name, service.instances(), {})
-        for name, service in world.services.items()
+        for name, service in push.services.items()
         if name.service == GATEWAY
     )
-    policies = world.policies
+    policies = push.policies
     references = [it for it in backend_references(policies, running) if covers(it.host, host.name)]
     for gateway, server in listeners:
         references += listener_references(policies, gateway, server, running)

@@ -15,7 +15,7 @@ __all__ = ("slice_findings",)
 
 def slice_findings(context: TranslationContext, backend: Backend) -> Iterator[ExplainFinding]:
     """Yields one finding for each slice of the Service."""
-    service = context.world.policies.kubernetes_by_host.get(backend.host.name)
+    service = context.push.policies.kubernetes_by_host.get(backend.host.name)
     if service is None:
         return
     for resource in context.endpoint_slices(service):

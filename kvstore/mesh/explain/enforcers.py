@@ -42,7 +42,7 @@ class RequestCheck:
         analysis: ConnectionAnalysis,
         request: Request,
     ) -> None:
-        self._policies = context.world.policies
+        self._policies = context.push.policies
         self._backend = backend
         self._analysis = analysis
         self._request = request

@@ -12,6 +12,7 @@ from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.push_context import PushContext, TranslationContext, is_in_mesh
 from kvstore.mesh.explain.access import ConnectionAnalysis
 from kvstore.mesh.explain.credentials import unusable_credentials
+from kvstore.mesh.explain.descriptions import describe_traffic_policy
 from kvstore.mesh.explain.endpoint_slices import slice_findings
 from kvstore.mesh.explain.enforcers import RequestCheck
 from kvstore.mesh.explain.findings import ExplainFinding
@@ -20,7 +21,6 @@ from kvstore.mesh.explain.request import Request
 from kvstore.mesh.explain.routes import RouteSummary, missing, summarize_routes
 from kvstore.mesh.explain.tokens import tokens
 from kvstore.mesh.explain.verdicts import Verdict, finding_of
-from kvstore.mesh.explain.wording import describe_traffic_policy
 from kvstore.mesh.gateway import Server
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.merging import traffic_policy_of
@@ -70,7 +70,7 @@ class Explanation(NamedTuple):
 
 
 def explain(
-    world: PushContext,
+    push: PushContext,
     called: str,
     namespace: str,
     caller: str = "",
@@ -85,15 +85,15 @@ def explain(
     includes the verdicts of the security policies. Raises `ValidationError`.
     """
     name, port = (found[1], int(found[2])) if (found := _PORT.fullmatch(called)) else (called, 0)
-    host = world.host(name, namespace)
+    host = push.host(name, namespace)
     if host.is_pattern:
         raise ValidationError(f"{called!r:.100} is not a single host")
-    caller_service = _service(world, caller, namespace) if caller else None
-    context = TranslationContext(world, _client(world, caller_service, namespace))
+    caller_service = _service(push, caller, namespace) if caller else None
+    context = TranslationContext(push, _client(push, caller_service, namespace))
     backend = _backend(context, host, port)
-    routing = virtual_service_of(world.policies, host, context.caller)
-    rule_choice = destination_rule_of(world.policies, host, context.caller)
-    entry_choice = service_entry_of(world.policies, host, context.caller)
+    routing = virtual_service_of(push.policies, host, context.caller)
+    rule_choice = destination_rule_of(push.policies, host, context.caller)
+    entry_choice = service_entry_of(push.policies, host, context.caller)
     route_summaries = summarize_routes(context, backend, context.routes(host, backend.port.number))
     policy = traffic_policy_of(
         rule_choice.document.spec if rule_choice.document else None, "", backend.port.number
@@ -142,19 +142,19 @@ def _egress(context: TranslationContext, host: Host) -> Iterator[ExplainFinding]
         yield ExplainFinding("outside", False, text)
 
 
-def _service(world: PushContext, text: str, namespace: str) -> ServiceName:
-    service = world.host(text, namespace).service
+def _service(push: PushContext, text: str, namespace: str) -> ServiceName:
+    service = push.host(text, namespace).service
     if service is None:
         raise ValidationError(f"caller {text!r:.100} is not a service name")
     return service
 
 
-def _client(world: PushContext, caller_service: ServiceName | None, namespace: str) -> XdsClient:
+def _client(push: PushContext, caller_service: ServiceName | None, namespace: str) -> XdsClient:
     """Returns an xDS client that represents the caller. It has the labels common to all instances
     of the service, and an identity if all of them have one. An unnamed caller has an identity."""
     if caller_service is None:
         return XdsClient(namespace, identity="any")
-    service = world.services.get(caller_service)
+    service = push.services.get(caller_service)
     instances = [] if service is None else list(service.instances())
     common = (
         set(labels_of(instances[0]).items()) if instances else {("app", caller_service.service)}
@@ -176,7 +176,7 @@ def _backend(context: TranslationContext, host: Host, port: int) -> Backend:
     found = backend_of(context, host, port)
     if port:
         return found
-    named = context.world.policies.kubernetes_by_host.get(host.name)
+    named = context.push.policies.kubernetes_by_host.get(host.name)
     ports = named.spec.ports if named else found.entry.ports if found.entry else ()
     return backend_of(context, host, ports[0].number) if ports else found
 
@@ -223,10 +223,10 @@ def at_gateways(
     lines: dict[str, None] = {}
     listeners = []
     is_described = bool(host.service or context.entry(host))
-    for gateway in context.world.policies.gateways:
+    for gateway in context.push.policies.gateways:
         proxy = Caller(gateway.name.namespace, gateway.spec.selector)
         for server in gateway.spec.servers:
-            for document, routes in bound_to(context.world.policies, gateway, server, proxy):
+            for document, routes in bound_to(context.push.policies, gateway, server, proxy):
                 for text in _gateway_lines(
                     host, server, document, routes, is_described=is_described
                 ):
@@ -234,7 +234,7 @@ def at_gateways(
                     lines[f"{text} ({document}, {gateway})"] = None
                     listeners.append((gateway, server))
     yield from (ExplainFinding("gateways", True, text) for text in lines)
-    yield from unusable_credentials(context.world, host, listeners)
+    yield from unusable_credentials(context.push, host, listeners)
 
 
 def _gateway_lines(

@@ -95,7 +95,7 @@ def _inbound_obstacles(
         has_sidecar = is_in_mesh(each) or APP_PORTS_KEY in each.metadata
         if name is None or not has_sidecar or detection_at(name, port) is None:
             continue
-        if obstacle := _inbound_obstacle(context.world.policies, each, port):
+        if obstacle := _inbound_obstacle(context.push.policies, each, port):
             found.setdefault(obstacle, []).append(each.id)
     restricted = sum(map(len, found.values()))
     return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)

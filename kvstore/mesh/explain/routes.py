@@ -6,12 +6,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.mesh.common_types import Labels, matches_labels
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
 from kvstore.mesh.envoy.detection import detection_of, outbound_obstacle
 from kvstore.mesh.envoy.push_context import TranslationContext
-from kvstore.mesh.explain.findings import ExplainFinding
-from kvstore.mesh.explain.wording import (
+from kvstore.mesh.explain.descriptions import (
     describe_actions,
     describe_http_match,
     describe_retries,
@@ -19,8 +17,10 @@ from kvstore.mesh.explain.wording import (
     format_duration_ms,
     format_percent,
 )
+from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.precedence import Routes
+from kvstore.mesh.registry_entries import Resolution
 from kvstore.mesh.routing import Destination, HttpRoute, Target, weighted_targets
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance, Status

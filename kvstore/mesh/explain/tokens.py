@@ -25,7 +25,7 @@ def tokens(
     """The instances whose agents discover each issuer's keys."""
     for instance in backend.instances:
         for each in request_authentications_of(
-            context.world.policies, instance.namespace, labels_of(instance)
+            context.push.policies, instance.namespace, labels_of(instance)
         ):
             documents[each.key] = each
             for rule in each.spec.jwt_rules:

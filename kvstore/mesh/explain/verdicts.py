@@ -13,10 +13,10 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.mesh.access import Action, AuthorizationPolicy
+from kvstore.mesh.explain.descriptions import describe_rule
 from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.explain.request import Request, authenticate, normalized_path
 from kvstore.mesh.explain.rules import Attributes, Truth, evaluate, matches, missing_attributes
-from kvstore.mesh.explain.wording import describe_rule
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host

@@ -22,7 +22,6 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.mesh.common_types import ALL_NAMESPACES, Protocol
-from kvstore.mesh.entries import KubernetesService
 from kvstore.mesh.gateway import Gateway, GatewayAnnotations, ServerTlsMode
 from kvstore.mesh.gateway_api.backend_tls import Encryption, encryption_of
 from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
@@ -39,6 +38,7 @@ from kvstore.mesh.gateway_api.validation import invalid_settings
 from kvstore.mesh.gateway_api.values import GROUP, Parent, Route, Rule
 from kvstore.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
 from kvstore.mesh.names import DocumentName, Host, covers
+from kvstore.mesh.registry_entries import KubernetesService
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
 
 __all__ = ("Translated", "translated")

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 from kvstore.mesh.lint.access import check_access
 from kvstore.mesh.lint.authorizers import check_authorizers
 from kvstore.mesh.lint.credentials import check_credentials
-from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.lint.endpoint_slices import check_endpoint_slices
 from kvstore.mesh.lint.entries import check_entries
 from kvstore.mesh.lint.gateway import check_gateways
 from kvstore.mesh.lint.gateway_api import check_gateway_api
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.routes import check_routes
 from kvstore.mesh.lint.rules import check_rules
 from kvstore.mesh.lint.targets import ClientType, unsupported

@@ -17,7 +17,7 @@ from kvstore.mesh.access import (
 )
 from kvstore.mesh.common_types import GATEWAY_NAME, Match, protocol_of
 from kvstore.mesh.egress_policy import EgressPolicy
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.requests import check_requests
 from kvstore.mesh.lint.warning import LintWarning, describe_label_values
 from kvstore.mesh.model import AnyDocument, Document

@@ -9,7 +9,7 @@ from kvstore.mesh.access import Action, AuthorizationPolicy, Operation
 from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.gateway import Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import ROOT_NAMESPACE

@@ -16,7 +16,7 @@ from kvstore.mesh.credential_references import (
 from kvstore.mesh.credentials import CredentialUse
 from kvstore.mesh.gateway_reports import REPORT_KEY, RunningGateway, running_gateways
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.policies import Policies
 

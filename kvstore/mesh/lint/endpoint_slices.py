@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from kvstore.mesh.common_types import TLS_MODE, Protocol
 from kvstore.mesh.endpoint_slices import SERVICE_NAME_LABEL, EndpointSlice, targets_of
-from kvstore.mesh.entries import KubernetesService
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.model import Document, of_kind
 from kvstore.mesh.names import host_of_service
 from kvstore.mesh.policies import Policies
+from kvstore.mesh.registry_entries import KubernetesService
 from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.model.names import ServiceName
 

@@ -6,11 +6,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.mesh.common_types import ServicePort, matches_labels
-from kvstore.mesh.entries import Endpoint, ServiceEntry
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, describe_label_values, format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
+from kvstore.mesh.registry_entries import Endpoint, ServiceEntry
 from kvstore.model.names import ServiceName
 
 __all__ = ("check_entries",)

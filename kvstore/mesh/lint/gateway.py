@@ -10,7 +10,7 @@ from kvstore.mesh.common_types import CREDENTIALS_LABEL, Labels, Match, Protocol
 from kvstore.mesh.envoy.node_metadata import GATEWAY_LABELS
 from kvstore.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.model import Document, SpecT, qualified_name
 from kvstore.mesh.names import MESH, ROOT_NAMESPACE

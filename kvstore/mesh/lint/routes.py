@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.mesh.common_types import is_visible
-from kvstore.mesh.lint.directory import HostDirectory, KnownHost
+from kvstore.mesh.lint.host_index import HostDirectory, KnownHost
 from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import Document, of_kind
 from kvstore.mesh.names import MESH

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import matches_labels
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, describe_label_values, format_list, unknown_host
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import covers, host_of_service

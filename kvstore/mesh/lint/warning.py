@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.mesh.common_types import Labels
-from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.workload_index import WorkloadIndex
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host

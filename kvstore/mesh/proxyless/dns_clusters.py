@@ -19,12 +19,12 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.route.v3.route_components_pb2 import RouteAction, WeightedCluster
 
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.mesh.envoy.messages import number
 from kvstore.mesh.envoy.names import ClusterName
 from kvstore.mesh.envoy.push_context import TranslationContext
+from kvstore.mesh.registry_entries import Resolution
 
 __all__ = ("InstanceClusterName", "find_by_name", "spread")
 
@@ -110,7 +110,7 @@ def spread(action: RouteAction, context: TranslationContext) -> list[str]:
 def _instances(name: str, context: TranslationContext) -> list[tuple[str, int, int]]:
     """Returns a cluster's instances if any of them has a host name."""
     cluster_name = ClusterName.of(name)
-    host = context.world.host(cluster_name.host, context.client.namespace)
+    host = context.push.host(cluster_name.host, context.client.namespace)
     backend = backend_of(context, host, cluster_name.port)
     if backend.lookup not in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
         return []

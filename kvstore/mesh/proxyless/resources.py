@@ -70,7 +70,6 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.access import Action, MutualTls
 from kvstore.mesh.common_types import Labels
-from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.access import rules_of
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.filters import http_filter
@@ -86,6 +85,7 @@ from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import authorization_policies_of, mutual_tls_of
 from kvstore.mesh.proxyless.bootstrap import PROVIDER
 from kvstore.mesh.proxyless.dns_clusters import InstanceClusterName, find_by_name, spread
+from kvstore.mesh.registry_entries import Resolution
 from kvstore.mesh.traffic import (
     Balance,
     ClientTls,
@@ -136,7 +136,7 @@ def grpc_cluster(
     if policy.outlier_detection:
         cluster.outlier_detection.CopyFrom(_outliers(policy.outlier_detection))
     if _is_encrypted(context, found, policy.tls):
-        accounts = found.identities(*context.world.policies.domains)
+        accounts = found.identities(*context.push.policies.domains)
         cluster.transport_socket.CopyFrom(client_transport(accounts))
     return cluster
 
@@ -186,7 +186,7 @@ def _is_encrypted(context: TranslationContext, found: Backend, tls: ClientTls | 
     if found.entry and found.entry.workload_selector:
         labels = found.entry.workload_selector
     port = found.port.target or found.port.number
-    accepted = mutual_tls_of(context.world.policies, found.namespace, labels, port)
+    accepted = mutual_tls_of(context.push.policies, found.namespace, labels, port)
     if accepted is not MutualTls.PERMISSIVE:
         return accepted is MutualTls.STRICT
     identities = [*map(accepts_mutual_tls, found.instances)]
@@ -212,7 +212,7 @@ def target_listener(name: str, routes: Iterable[Route]) -> Listener:
 def server_listener(name: str, context: TranslationContext) -> Listener:
     """Builds the listener for a server at the address in the name. Raises `ValidationError`."""
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
-    client, policies, labels = context.client, context.world.policies, context.caller.labels
+    client, policies, labels = context.client, context.push.policies, context.caller.labels
     documents = authorization_policies_of(policies, client.namespace, labels)
     for each in documents:
         context.depend_on(each)

@@ -8,9 +8,15 @@ from typing import Final
 
 from kvstore.base import strict_yaml
 from kvstore.mesh.common_types import TLS_MODE, Protocol, ServicePort, protocol_of
-from kvstore.mesh.entries import Endpoint, KubernetesService, Locality, Resolution, ServiceEntry
 from kvstore.mesh.limits import ENDPOINTS_MAX, ENTRY_HOSTS_MAX
 from kvstore.mesh.names import Host, Scope, parse_host
+from kvstore.mesh.registry_entries import (
+    Endpoint,
+    KubernetesService,
+    Locality,
+    Resolution,
+    ServiceEntry,
+)
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,

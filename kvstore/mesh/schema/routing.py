@@ -24,7 +24,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.requests import (
+from kvstore.mesh.schema.route_rules import (
     DESTINATION,
     HEADERS,
     HTTP_MATCH,

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from kvstore.mesh.gateway_api.backend_existence import backend_exists, not_found_message
 from kvstore.mesh.gateway_api.conditions import ResourceCondition
-from kvstore.mesh.gateway_api.existence import backend_exists, not_found_message
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.listeners import BoundListener
 from kvstore.mesh.gateway_api.values import GatewayClass, KubernetesGateway

@@ -1,8 +1,8 @@
 """Backups in etcd's format: a bbolt database file followed by its SHA-256.
 
-- `pages`: the bbolt page format
-- `writing`: writes records as pages in a single sequential pass
-- `reading`: reads the buckets and records of a file
+- `bbolt_format`: the bbolt page format
+- `bbolt_writer`: writes records as pages in a single sequential pass
+- `bbolt_reader`: reads the buckets and records of a file
 - `buckets`: etcd's bucket names and encodings
 - `exporting`: converts a store to buckets
 - `importing`: converts buckets to a store

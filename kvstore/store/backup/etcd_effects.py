@@ -17,7 +17,7 @@ from typing import Any, Final
 from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.backup import buckets
-from kvstore.store.backup.reading import BoltFile
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 

@@ -22,8 +22,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.pb import etcd_files_pb2
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.etcd_effects import missing_writes
-from kvstore.store.backup.reading import BoltFile
 from kvstore.store.storage.errors import SnapshotCorruptError
 
 __all__ = ("log_segments", "check_not_behind_wal")

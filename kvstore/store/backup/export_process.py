@@ -105,8 +105,8 @@ class ExportedStore:
 
 def _main(path: Path) -> int:
     """Writes the length of the backup file and then the file to standard output."""
+    from kvstore.store.backup.bbolt_writer import BoltWriter
     from kvstore.store.backup.exporting import exported_buckets
-    from kvstore.store.backup.writing import BoltWriter
     from kvstore.store.statemachine import StateMachine
     from kvstore.store.storage.lmdb_store import LmdbStore
 

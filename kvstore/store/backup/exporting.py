@@ -18,7 +18,7 @@ import msgpack
 
 from kvstore.pb import auth_pb2, etcd_files_pb2
 from kvstore.store.backup import buckets
-from kvstore.store.backup.writing import Bucket, Record, in_memory
+from kvstore.store.backup.bbolt_writer import Bucket, Record, in_memory
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.membership import conf_state

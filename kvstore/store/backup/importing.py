@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.store.backup import buckets
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.exporting import JOURNAL_CHUNK_RECORDS
-from kvstore.store.backup.reading import BoltFile
 from kvstore.store.statemachine.auth.state import AuthState, Permission, Role, User
 from kvstore.store.statemachine.features import AUTH, KNOWN
 from kvstore.store.statemachine.leases import put_lease

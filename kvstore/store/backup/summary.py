@@ -10,7 +10,7 @@ from google_crc32c import extend
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
-from kvstore.store.backup.reading import BoltFile
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 from kvstore.store.storage.errors import SnapshotCorruptError
 

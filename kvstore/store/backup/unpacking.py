@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
 
-from kvstore.store.backup.pages import META_BYTES, unpack_meta
+from kvstore.store.backup.bbolt_format import META_BYTES, unpack_meta
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -124,7 +124,7 @@ class Channel(OutboundConnection):
             check_types(fields, int)
             self._window.acknowledge(fields[0], time.perf_counter())
             self.drained()
-        elif kind == FrameKind.ANSWER:
+        elif kind == FrameKind.REPLY:
             check_types(fields, int, bytes)
             self._owner.on_response(fields[0], fields[1], None)
         elif kind == FrameKind.FAILURE:

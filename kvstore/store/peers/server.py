@@ -298,7 +298,7 @@ class InboundConnection(FramedConnection):
     # ---- the handshake ---------------------------------------------------------------------
 
     def _handshake(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == FrameKind.ASK_CLUSTER:
+        if kind == FrameKind.CLUSTER_REQUEST:
             requester_id = read_requester_id(fields)
             if requester_id == MEMBERS_QUERY:
                 self._send_cluster(self._peers.cluster())
@@ -385,7 +385,7 @@ class InboundConnection(FramedConnection):
 
     async def _serve(self, number: int, handler: Handler, payload: bytes) -> None:
         try:
-            self._send_response(frame(FrameKind.ANSWER, number, await handler(payload)))
+            self._send_response(frame(FrameKind.REPLY, number, await handler(payload)))
         except EtcdError as error:
             detach(error)
             self._fail(number, error)
@@ -424,7 +424,7 @@ class BootstrapConnection(FramedConnection):
         )
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == FrameKind.ASK_CLUSTER:
+        if kind == FrameKind.CLUSTER_REQUEST:
             requester_id = read_requester_id(fields)
             if requester_id not in (MEMBERS_QUERY, LEADER_QUERY):
                 self.write(cluster_frame(self._respond(requester_id)))

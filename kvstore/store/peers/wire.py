@@ -6,11 +6,11 @@ because TCP's checksum is weak and a follower appends what it receives to its lo
 
 A connection starts with HELLO from the dialing side, which is answered with WELCOME or REFUSED. No
 other frames are accepted before that, except that a member that has not joined yet may send
-ASK_CLUSTER instead, and receives a single CLUSTER. A member that has not bootstrapped responds only
-to others that have not either.
+CLUSTER_REQUEST instead, and receives a single CLUSTER. A member that has not bootstrapped responds
+only to others that have not either.
 
     after the handshake     dialing side            accepting side
-    purpose PEER            MESSAGES, PING, CALL    PONG, ANSWER, FAILURE
+    purpose PEER            MESSAGES, PING, CALL    PONG, REPLY, FAILURE
     purpose BULK            MESSAGES, PING          PONG, TAKEN …
     purpose SNAPSHOT        SNAPSHOT, CHUNK …       TAKEN …, RECEIVED
 
@@ -78,7 +78,7 @@ class FrameKind(IntEnum):
     """cluster ID, member ID"""
     REFUSED = 3
     """reason"""
-    ASK_CLUSTER = 4
+    CLUSTER_REQUEST = 4
     """magic, requester ID (the earliest versions treat every ID as `MEMBERS_QUERY`)"""
     CLUSTER = 5
     """cluster ID, members; except for `MEMBERS_QUERY` also join state, term, leader ID"""
@@ -90,7 +90,7 @@ class FrameKind(IntEnum):
     """sequence number of the ping"""
     CALL = 9
     """call ID, method, payload"""
-    ANSWER = 10
+    REPLY = 10
     """call ID, payload"""
     FAILURE = 11
     """call ID, gRPC code, message"""
@@ -260,15 +260,15 @@ def read_hello(fields: Sequence[Any]) -> Hello:
 
 
 def cluster_query_frame(requester_id: int = MEMBERS_QUERY) -> bytes:
-    """Encodes an ASK_CLUSTER frame."""
-    return frame(FrameKind.ASK_CLUSTER, MAGIC, requester_id)
+    """Encodes a CLUSTER_REQUEST frame."""
+    return frame(FrameKind.CLUSTER_REQUEST, MAGIC, requester_id)
 
 
 def read_requester_id(fields: Sequence[Any]) -> int:
-    """Decodes the requester ID of ASK_CLUSTER. Raises FrameError."""
+    """Decodes the requester ID of CLUSTER_REQUEST. Raises FrameError."""
     check_types(fields, str, int)
     if fields[0] != MAGIC:
-        raise FrameError("ASK_CLUSTER of another protocol")
+        raise FrameError("CLUSTER_REQUEST of another protocol")
     requester_id: int = fields[1]
     return requester_id
 

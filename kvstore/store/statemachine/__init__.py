@@ -4,6 +4,7 @@ from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS, UserPermissions
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
 from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.change_journal import ChangeCause, JournalRecord
 from kvstore.store.statemachine.command import (
     ABSENT,
     ANY_REVISION,
@@ -24,7 +25,6 @@ from kvstore.store.statemachine.command import (
 from kvstore.store.statemachine.config import StateMachineConfig
 from kvstore.store.statemachine.hashing import HashResult
 from kvstore.store.statemachine.jobs import Job, run
-from kvstore.store.statemachine.journal import ChangeCause, JournalRecord
 from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.statemachine.membership import ConfContext, Member
 from kvstore.store.statemachine.meta import FormatError

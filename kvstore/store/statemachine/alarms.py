@@ -2,7 +2,7 @@
 
 NOSPACE rejects everything that may add data: puts, transactions that can put, lease grants, and the
 puts in a batch. CORRUPT rejects compactions and all changes to keys and leases. An alarm can always
-be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.reserve`).
+be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.health_reserve`).
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.store.statemachine import alarms, batch, features, leases, membership, txn
 from kvstore.store.statemachine.auth import apply_check, checks
 from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.change_journal import ChangeCause
 from kvstore.store.statemachine.command import (
     CommandError,
     CommandKind,
@@ -34,7 +35,6 @@ from kvstore.store.statemachine.command import (
 )
 from kvstore.store.statemachine.compaction import keeps_hash
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.journal import ChangeCause
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import ApplyResult

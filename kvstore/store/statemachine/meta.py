@@ -18,8 +18,8 @@ from kvstore.store.statemachine.auth.records import (
     put_auth_records,
     save_auth,
 )
+from kvstore.store.statemachine.change_journal import load_extent
 from kvstore.store.statemachine.features import pack_features, unpack_features, unsupported_error
-from kvstore.store.statemachine.journal import load_extent
 from kvstore.store.statemachine.membership import Member, pack_member, unpack_member
 from kvstore.store.statemachine.tables import MEMBERS, META, REMOVED, member_id
 from kvstore.store.statemachine.write_txn import AppliedState

@@ -14,13 +14,13 @@ from kvstore import errors
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.key_counts import LiveCounts
 from kvstore.store.statemachine.limits import (
     COUNT_CACHE_ENTRIES,
     RANGE_CACHE_SLICES,
     SLICE_RECORDS,
     SLICE_VALUES,
 )
-from kvstore.store.statemachine.live_counts import LiveCounts
 from kvstore.store.statemachine.mvcc import LiveVersion, fetch, missing_revision_error, walk
 from kvstore.store.statemachine.range_cache import PairRun, RangeCache, kvs_fields
 from kvstore.store.statemachine.tables import (

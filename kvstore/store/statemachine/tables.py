@@ -4,7 +4,7 @@
     keys         ordered key + inverted (main, sub) → version record; empty for a deletion
     leases       lease ID → TTLs
     lease_keys   lease ID + key → empty
-    journal      main + sub → change, time and cause (for one key prefix; see `journal`)
+    journal      main + sub → change, time and cause (for one key prefix; see `change_journal`)
 
 `members`, `removed`, `alarms` and `meta` are small tables described in their own modules.
 

@@ -21,6 +21,13 @@ from kvstore.store.statemachine.auth.checks import (
 from kvstore.store.statemachine.auth.principal import Principal
 from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.change_journal import (
+    JournalRecord,
+    journal_at,
+    journal_oldest,
+    journal_scan,
+    journal_search,
+)
 from kvstore.store.statemachine.hashing import (
     ChunkHash,
     HashResult,
@@ -30,13 +37,6 @@ from kvstore.store.statemachine.hashing import (
     hash_state,
 )
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.journal import (
-    JournalRecord,
-    journal_at,
-    journal_oldest,
-    journal_scan,
-    journal_search,
-)
 from kvstore.store.statemachine.key_listing import KeyListing, KeyRevision, list_level, versions
 from kvstore.store.statemachine.leases import attached_keys
 from kvstore.store.statemachine.limits import SLICE_VALUES
@@ -192,7 +192,7 @@ class StateView:
                 event = tombstone_event(kv.key, main)
                 yield Change(main, sub, DELETE, kv.key, event, False, 0)
 
-    # The journal (see `journal`), which extends below `compact_revision`.
+    # The journal (see `change_journal`), which extends below `compact_revision`.
 
     def journal(
         self, start_revision: int, stop_revision: int | None = None, *, newest_first: bool = False

@@ -18,9 +18,9 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.config import StateMachineConfig
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
     SLICE_DELETES,

@@ -26,7 +26,6 @@ from kvstore.store.storage.disk import Disk, make_directory
 from kvstore.store.storage.errors import DiskError, WalExistsError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import ENTRIES_RECORD_BYTES, SEGMENT_BYTES
-from kvstore.store.storage.size_marks import SizeMarks
 from kvstore.store.storage.wal_format import (
     HEAD,
     HEADER_BYTES,
@@ -36,6 +35,7 @@ from kvstore.store.storage.wal_format import (
     padded,
     parse_name,
 )
+from kvstore.store.storage.wal_growth import SizeMarks
 from kvstore.store.storage.wal_index import LogIndex
 from kvstore.store.storage.wal_reader import LogReader
 from kvstore.store.storage.wal_scan import TornTail, WalIdentity, scan_log

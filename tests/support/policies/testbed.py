@@ -27,9 +27,9 @@ from tests.support.policies.layout import DETECTING, Layout
 from tests.support.policies.model import Listener, Request, Resource
 from tests.support.policies.servers import Servers
 from tests.support.policies.tokens import on_the_wire
-from tests.support.quiet import until, within_s
 from tests.support.sample_mesh import IN_MESH
 from tests.support.servers import free_ports
+from tests.support.time_limits import until, within_s
 from tests.unit.registry.cluster import register
 
 __all__ = ("CLOSED", "Observation", "RejectedError", "Testbed")

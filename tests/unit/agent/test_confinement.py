@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.accounts import find_account
-from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_programs
+from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_commands
 from kvstore.agent.config_file import parse_config
 from kvstore.agent.confinement import (
     ConfinedProber,
@@ -31,7 +31,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires
 def config_of(service: str, top: str = "") -> AgentConfig:
     text = f"{top}\nservices: [{{service: shop, port: 80, {service}}}]"
     config = parse_config(text.encode(), "services.yaml")
-    check_programs(config)
+    check_commands(config)
     return config
 
 

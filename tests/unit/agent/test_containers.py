@@ -17,7 +17,7 @@ from kvstore.model.checks.spec import HttpProbe
 from kvstore.model.checks.thresholds import CheckStatus
 from tests.support.fake_engine import container_info
 from tests.unit.agent.test_registration import Cluster
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 HOST = Host(address="10.0.0.5", zone="a")
 WEB = {"kvstore.service": "web"}

@@ -33,8 +33,8 @@ from kvstore.client.endpoints import Rotation, parse_endpoints
 from kvstore.client.errors import PermissionDeniedError
 from kvstore.client.logins import Login
 from kvstore.client.tls import Tls
+from kvstore.mesh.manifest_parser import decode
 from kvstore.mesh.model import Kind
-from kvstore.mesh.reading import decode
 from kvstore.model.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority

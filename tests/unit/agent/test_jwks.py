@@ -22,8 +22,8 @@ from kvstore.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.target_policy import TargetPolicy
 from tests.support.certificates import CertificateAuthority
 from tests.support.issuers import Issuer
-from tests.support.quiet import within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import within_s
 from tests.unit.store.node.on_loop import on_loop
 
 PAGE = "/.well-known/openid-configuration"

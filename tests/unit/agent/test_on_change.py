@@ -25,7 +25,7 @@ from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, re
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 PAYMENT, CART = parse_services(["payment", "cart.shop"], "default")
 

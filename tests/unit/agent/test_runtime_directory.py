@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.envoy.runtime_directory import RuntimeDirectory
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 _KILLED = """
 import os, signal

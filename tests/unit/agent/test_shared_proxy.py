@@ -21,7 +21,7 @@ from kvstore.agent.config import (
     EnvoyConfig,
     MeshConfig,
     ServiceConfig,
-    check_programs,
+    check_commands,
 )
 from kvstore.agent.shared_proxy.admin_cache import AdminCache
 from kvstore.agent.shared_proxy.names import prefixed, rename
@@ -29,9 +29,9 @@ from kvstore.agent.shared_proxy.relay import Node, RequestSplitter
 from kvstore.mesh.envoy.names import PASSTHROUGH, PROXY
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.mesh.builders import document
 
@@ -186,17 +186,17 @@ def test_incompatible_services_cannot_share_an_envoy(
 ) -> None:
     services = (ORDER, replace(ORDER, **{"service": "cart", **other}))
     with pytest.raises(ConfigError, match=problem):
-        check_programs(AgentConfig(services=services, one_envoy=True))
+        check_commands(AgentConfig(services=services, one_envoy=True))
 
 
 def test_shared_envoy_requires_stop_with_agent() -> None:
     with pytest.raises(ConfigError, match="cannot be combined with --no-stop-with-agent"):
-        check_programs(AgentConfig(services=(ORDER,), one_envoy=True, stop_with_agent=False))
+        check_commands(AgentConfig(services=(ORDER,), one_envoy=True, stop_with_agent=False))
 
 
 def test_shared_envoy_requires_a_sidecar() -> None:
     with pytest.raises(ConfigError, match="no service has a sidecar"):
-        check_programs(AgentConfig(services=(replace(ORDER, mesh=None),), one_envoy=True))
+        check_commands(AgentConfig(services=(replace(ORDER, mesh=None),), one_envoy=True))
 
 
 # ---- admin cache --------------------------------------------------------------------------------

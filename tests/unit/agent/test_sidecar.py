@@ -20,7 +20,7 @@ from kvstore.agent.config import (
     ConfigError,
     MeshConfig,
     ServiceConfig,
-    check_programs,
+    check_commands,
 )
 from kvstore.agent.envoy.addresses import ReservedAddresses, listening_ip
 from kvstore.agent.envoy.admin import AdminError
@@ -41,8 +41,8 @@ from kvstore.client.base import connection_of
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority
-from tests.support.quiet import within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import within_s
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 # ---- upstreams ----------------------------------------------------------------------------------
@@ -86,13 +86,13 @@ def test_invalid_sidecar_settings() -> None:
         check_mesh(MeshConfig(ports={"admin": 1}), {"main": 8080})
     order = ServiceConfig(service="order", ports={"main": 1}, mesh=MeshConfig())
     cart = ServiceConfig(service="cart", ports={"main": 2})
-    check_programs(AgentConfig(services=(order,), command=("true",)))
-    check_programs(AgentConfig(services=(order, cart)))
+    check_commands(AgentConfig(services=(order,), command=("true",)))
+    check_commands(AgentConfig(services=(order, cart)))
     with pytest.raises(ConfigError, match="the services order, cart share a command"):
-        check_programs(AgentConfig(services=(order, cart), command=("true",)))
+        check_commands(AgentConfig(services=(order, cart), command=("true",)))
     away = ServiceConfig(service="db", ports={"main": 1}, address="10.0.0.9", mesh=MeshConfig())
     with pytest.raises(ConfigError, match="db: a sidecar must run on the same host"):
-        check_programs(AgentConfig(services=(away,)))
+        check_commands(AgentConfig(services=(away,)))
 
 
 # ---- addresses ----------------------------------------------------------------------------------

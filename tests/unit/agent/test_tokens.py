@@ -10,7 +10,7 @@ from kvstore.agent.envoy.members import Members
 from kvstore.client import users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.security.settings import LoginConfig
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster

@@ -12,14 +12,14 @@ import dns.message
 import dns.rcode
 import pytest
 
-from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_programs
+from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_commands
 from kvstore.agent.exits import StartError
 from kvstore.agent.sidecar.bootstrap import Outbound
 from kvstore.agent.sidecar.upstreams import Upstream
-from kvstore.agent.transparent import shared, tools
-from kvstore.agent.transparent.files import name_servers, resolv_conf, switch_conf
+from kvstore.agent.transparent import network_commands, shared_namespace
 from kvstore.agent.transparent.hosts import Hosts, UnknownServiceError
 from kvstore.agent.transparent.resolver import Resolver
+from kvstore.agent.transparent.resolver_files import name_servers, resolv_conf, switch_conf
 from kvstore.agent.transparent.rules import NamespaceConfig, commands, rules, shared_rules
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.client.registry.values import Instance
@@ -219,15 +219,15 @@ def test_transparent_requires_stop_with_agent() -> None:
     mesh = MeshConfig(transparent=True)
     service = ServiceConfig(service="order", ports={"main": 8080}, mesh=mesh)
     with pytest.raises(ConfigError, match="--no-stop-with-agent"):
-        check_programs(AgentConfig(services=(service,), command=("a",), stop_with_agent=False))
-    check_programs(AgentConfig(services=(service,), command=("a",)))
+        check_commands(AgentConfig(services=(service,), command=("a",), stop_with_agent=False))
+    check_commands(AgentConfig(services=(service,), command=("a",)))
 
 
 def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "_HOST_ONLY_SYSCTL", tmp_path)
+    monkeypatch.setattr(shared_namespace, "_HOST_ONLY_SYSCTL", tmp_path)
 
     async def run() -> None:
-        network = shared.SharedNetwork(tmp_path, ())
+        network = shared_namespace.SharedNetwork(tmp_path, ())
         with pytest.raises(StartError, match="pass a COMMAND"):
             await network.open({8080: 18080})
         await network.close()
@@ -237,6 +237,6 @@ def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_a_missing_tool_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tools, "_TOOLS", {"no-such-tool": "its-package"})
+    monkeypatch.setattr(network_commands, "_TOOLS", {"no-such-tool": "its-package"})
     with pytest.raises(StartError, match="cannot find no-such-tool; install its-package"):
-        asyncio.run(tools.run_tools([]))
+        asyncio.run(network_commands.run_tools([]))

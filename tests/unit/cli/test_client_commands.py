@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore.cli import options
+from kvstore.cli.command_table import COMMANDS
 from kvstore.cli.main import cli
 from kvstore.cli.options import DURATION, ClientCommand, global_values
-from kvstore.cli.table import COMMANDS
 
 
 def run(*argv: str, **more: Any) -> Result:

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore import __version__
+from kvstore.cli.command_table import COMMANDS
 from kvstore.cli.main import cli
-from kvstore.cli.table import COMMANDS
 from tests.support.builds import ROOT, chosen
 
 

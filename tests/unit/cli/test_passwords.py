@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from kvstore.cli.main import cli
 from kvstore.cli.passwords import split_user
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 _ASK = """
 import fcntl, os, signal, termios

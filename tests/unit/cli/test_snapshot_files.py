@@ -22,9 +22,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.store.backup import buckets, pages, unpacking
+from kvstore.store.backup import bbolt_format, buckets, unpacking
+from kvstore.store.backup.bbolt_writer import BoltWriter, in_memory
 from kvstore.store.backup.exporting import exported_buckets
-from kvstore.store.backup.writing import BoltWriter, in_memory
 from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
@@ -138,9 +138,11 @@ def test_a_small_file_cannot_unpack_to_gigabytes(head: bytes) -> None:
 def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
     """Returns a bbolt file whose pages, starting at 2, have these kinds, element counts and
     bodies."""
-    content = b"".join(pages.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
+    content = b"".join(bbolt_format.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
     for number, (kind, count, body) in enumerate(bodies, 2):
-        content += (pages.HEADER.pack(number, kind, count, 0) + body).ljust(pages.PAGE_BYTES, b"\0")
+        content += (bbolt_format.HEADER.pack(number, kind, count, 0) + body).ljust(
+            bbolt_format.PAGE_BYTES, b"\0"
+        )
     return with_hash(content)
 
 
@@ -151,10 +153,11 @@ def journal_file(records: bytes) -> bytes:
 
 MALFORMED = {
     "overlap": bolt_file(
-        (pages.LEAF, 2, struct.pack("<8I", 1, 32, 1, 16, 1, 17, 1, 16) + b"ab" + bytes(16))
+        (bbolt_format.LEAF, 2, struct.pack("<8I", 1, 32, 1, 16, 1, 17, 1, 16) + b"ab" + bytes(16))
     ),
     "more than once": bolt_file(
-        (pages.BRANCH, 2, pages.BRANCH_ELEMENT.pack(0, 0, 3) * 2), (pages.LEAF, 0, b"")
+        (bbolt_format.BRANCH, 2, bbolt_format.BRANCH_ELEMENT.pack(0, 0, 3) * 2),
+        (bbolt_format.LEAF, 0, b""),
     ),
     "too many records": journal_file(b"\xdd\x7f\xff\xff\xff"),
     "cannot decode a record": journal_file(b"\x91\x92\xdd\x00\x10\x00\x00" + b"\xc0" * 2**20),

@@ -23,13 +23,13 @@ from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
 from kvstore.frontends.etcd_json.paths import find_routes
 from kvstore.frontends.etcd_json.request import ObjectSplitter
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.local_node import LocalNode
 
 PAGE = "http://app.example:8080"

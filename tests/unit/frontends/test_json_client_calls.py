@@ -19,7 +19,7 @@ import pytest
 
 from kvstore.client.keys import prefix_end
 from kvstore.store.statemachine import CommandKind
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.test_etcd_json import Service, b64, service
 
 EXTERNAL = os.environ.get("KVSTORE_API_TARGET", "")

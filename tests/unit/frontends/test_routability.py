@@ -18,7 +18,7 @@ from envoy.config.core.v3.health_check_pb2 import HealthStatus
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.agent.kubernetes.objects import Name
-from kvstore.agent.kubernetes.publishing import desired_objects
+from kvstore.agent.kubernetes.to_kubernetes import desired_objects
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import ServiceArgument
 from kvstore.client import AsyncClient

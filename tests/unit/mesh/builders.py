@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore.mesh.manifest_parser import ParseResult, read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DOMAIN, Scope
-from kvstore.mesh.reading import ParseResult, read
 
 GROUPS = {
     "PeerAuthentication": "security.istio.io/v1",

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from kvstore.mesh.access import Action, AuthorizationRule, MutualTls
 from kvstore.mesh.config_cache import ConfigCache
+from kvstore.mesh.manifest_parser import encode
 from kvstore.mesh.names import DocumentName
-from kvstore.mesh.reading import encode
 from tests.unit.mesh.builders import document, route
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.mesh.gateway_reports import REPORT_KEY, GatewayReport
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.mesh.workloads import ServiceView, Workload
 from kvstore.model.names import ServiceName
 from tests.support.gateway_api import document

@@ -11,8 +11,8 @@ from kvstore.mesh import documentation
 from kvstore.mesh.documentation import messages
 from kvstore.mesh.gateway_api import documentation as gateway_api_page
 from kvstore.mesh.gateway_api import schema as gateway_api
+from kvstore.mesh.manifest_parser import SCHEMA
 from kvstore.mesh.model import Kind
-from kvstore.mesh.reading import SCHEMA
 
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "reference"
 PAGES = {

@@ -13,19 +13,19 @@ from kvstore.frontends.xds.invalidation import scope_of_change
 from kvstore.mesh.common_types import TLS_MODE, Protocol
 from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.push_context import PushContext, TranslationContext
+from kvstore.mesh.explain.descriptions import describe_subject
 from kvstore.mesh.explain.explanation import explain
-from kvstore.mesh.explain.wording import describe_subject
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import decode, encode, read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import decode, encode, read
 from kvstore.mesh.workloads import ServiceView, Workload
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import ServiceName
 from tests.support.endpoint_slices import endpoint, endpoint_slice, service
 from tests.support.sample_mesh import services, sidecar
 from tests.unit.mesh.builders import document
-from tests.unit.mesh.test_entries import endpoint_addresses
+from tests.unit.mesh.test_registry_entries import endpoint_addresses
 
 HOST = "web.shop.svc.cluster.local"
 WEB = service("web")

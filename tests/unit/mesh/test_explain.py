@@ -12,12 +12,12 @@ from kvstore.mesh.access import AuthorizationPolicy
 from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.explain.access import admission
-from kvstore.mesh.explain.wording import describe_subject, format_duration_ms
+from kvstore.mesh.explain.descriptions import describe_subject, format_duration_ms
 from kvstore.mesh.issuers import format_key_status
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument, of_kind
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.instances import ISSUERS, Status
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import instance, services

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import ParseResult, decode, encode, read
 from kvstore.mesh.names import Host, Scope
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import virtual_service_of
-from kvstore.mesh.reading import ParseResult, decode, encode, read
 from kvstore.model.names import ServiceName
 
 VERSION = "gateway.networking.k8s.io/v1"

@@ -8,10 +8,10 @@ import yaml
 from kvstore.mesh.common_types import GATEWAY_LABELS
 from kvstore.mesh.gateway_selection import DEDICATED_LABEL
 from kvstore.mesh.lint.gateway import why_unserved
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, selected
-from kvstore.mesh.reading import read
 from tests.support.gateway_api import document, gateway, listener
 
 ISTIO = """

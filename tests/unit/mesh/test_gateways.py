@@ -19,10 +19,10 @@ from kvstore.mesh.envoy.gateway.tls import secret_of
 from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import SHOP, instance, services, sidecar

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.entries import Locality
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
-from kvstore.mesh.reading import read
+from kvstore.mesh.registry_entries import Locality
 from kvstore.mesh.workloads import ServiceView, Workload, identity_of, labels_of, service_view
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.applying import Manifest, load
+from kvstore.mesh.apply_plan import Manifest, load
+from kvstore.mesh.manifest_parser import decode, encode, read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import decode, encode, read
 
 API = "apiVersion: gateway.networking.k8s.io/v1"
 NAME = "kubernetes.io/metadata.name"

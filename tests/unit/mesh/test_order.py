@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.common_types import Match, StringMatch
-from kvstore.mesh.envoy.gateway.order import longest_first
+from kvstore.mesh.envoy.gateway.route_order import longest_first
 from kvstore.mesh.routing import HttpMatch, HttpRoute
 
 PATHS = ("/", "/a", "/A", "/a/b", "/a/b/c", "/b", "/b/a")

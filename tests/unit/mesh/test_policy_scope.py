@@ -7,11 +7,11 @@ import pytest
 from kvstore.mesh.access import Action, MutualTls
 from kvstore.mesh.common_types import GATEWAY_LABELS
 from kvstore.mesh.explain.rules import Attributes, evaluate, matches
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, jwt_rules_of, mutual_tls_of
-from kvstore.mesh.reading import read
 from tests.unit.mesh.builders import document
 
 

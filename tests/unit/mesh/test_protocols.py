@@ -14,10 +14,10 @@ from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import ParseResult, read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import ParseResult, read
 from kvstore.mesh.workloads import service_view
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName

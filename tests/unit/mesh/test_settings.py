@@ -18,10 +18,10 @@ from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.explain import explain
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import ParseResult, decode, encode, read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Caller, Policies
-from kvstore.mesh.reading import ParseResult, decode, encode, read
 from kvstore.model.names import ServiceName
 from tests.support import gateway_api
 from tests.support.sample_mesh import SHOP, proxyless_client, sidecar

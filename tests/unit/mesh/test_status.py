@@ -11,9 +11,9 @@ import yaml
 from kvstore.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.mesh.gateway_reports import GatewayReport, RunningGateway, running_gateways
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.proxies import GatewayAck, GatewayAcks
-from kvstore.mesh.reading import read
 from kvstore.mesh.status.context import CONTROLLER_NAME, StatusContext
 from kvstore.mesh.status.reporter import StatusReporter
 from kvstore.mesh.status.summary import sections, summarize, unmet

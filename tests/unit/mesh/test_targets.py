@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.mesh.call_policy import CallPolicy, Share, call_policy
 from kvstore.mesh.lint.targets import UNSUPPORTED_FIELDS, ClientType, unsupported
+from kvstore.mesh.manifest_parser import SCHEMA
 from kvstore.mesh.names import host_of_service
 from kvstore.mesh.policies import Caller, Policies
-from kvstore.mesh.reading import SCHEMA
 from kvstore.mesh.schema.fields import ListOf, MapOf, Message
 from kvstore.mesh.traffic import Balance, OutlierDetection
 from kvstore.model.names import ServiceName

@@ -15,7 +15,7 @@ from kvstore.agent.config import (
     ConfigError,
     MeshConfig,
     ServiceConfig,
-    check_programs,
+    check_commands,
     parse_listen,
 )
 from kvstore.agent.envoy.admin import Admin
@@ -137,7 +137,7 @@ def test_invalid_telemetry_options_are_rejected() -> None:
             parse_listen(text)
     plain = ServiceConfig(service="order", ports={"main": 1})
     with pytest.raises(ConfigError, match="--metrics-listen requires --mesh"):
-        check_programs(AgentConfig(services=(plain,), metrics_listen="127.0.0.1:9100"))
+        check_commands(AgentConfig(services=(plain,), metrics_listen="127.0.0.1:9100"))
 
 
 def test_metrics_port_in_use() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.reading import read
+from kvstore.mesh.manifest_parser import read
 from tests.unit.mesh.builders import reading, route
 
 TO = "route: [{destination: {host: payment}}]"

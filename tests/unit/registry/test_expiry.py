@@ -35,9 +35,9 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.leaping import LeapingLoop
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 SLACK_S = 1.0
 """Allowed delay in acting on a deadline, including the commit."""

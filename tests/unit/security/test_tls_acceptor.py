@@ -25,7 +25,7 @@ from kvstore.security.authorities import new_authority
 from kvstore.security.certificates import KeyPair, make_identity, new_key, private_pem
 from kvstore.security.pem_files import BadFileError
 from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, IssuedCertificate
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.security.tls_harness import TlsHarness, client_context, connect, settings_of
 
 

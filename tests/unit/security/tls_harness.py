@@ -67,7 +67,7 @@ class TlsHarness:
         """Yields the port of a new listener and closes it afterward."""
         credentials = Credentials(settings)
         self.run(credentials.open())
-        acceptor = TlsAcceptor(self.shared, credentials, kind, more.pop("plain_answer", b""))
+        acceptor = TlsAcceptor(self.shared, credentials, kind, more.pop("plaintext_response", b""))
         server = self.run(self._listen(acceptor.wrap(Echo, **more)))
         try:
             yield server.sockets[0].getsockname()[1]

@@ -33,8 +33,8 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment, on_path
-from tests.support.quiet import within_s
 from tests.support.servers import free_ports
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.single_member import lonely_node

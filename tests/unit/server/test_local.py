@@ -32,7 +32,7 @@ from kvstore.server.local import (
 )
 from kvstore.server.local_ports import Layout, LayoutError, MemberPorts, choose_layout, port_free
 from kvstore.server.settings import read_settings
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 
 
 def clients(layout: Layout) -> list[int]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.server.systemd import Supervisor
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 
 @pytest.mark.parametrize("abstract", [False, True])

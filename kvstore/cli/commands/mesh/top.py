@@ -11,10 +11,10 @@ import click
 
 from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
-from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.present import now_ms, print_notes, show, show_json
 from kvstore.cli.service_output.times import format_time
+from kvstore.cli.top_common import LiveCommand, is_live, text_options
 
 if TYPE_CHECKING:
     from kvstore.mesh.traffic_stats import TrafficReports

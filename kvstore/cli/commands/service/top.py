@@ -11,7 +11,6 @@ import click
 
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
-from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.arguments import EVERY_NAMESPACE, namespace_option
 from kvstore.cli.service_output.columns import Style
@@ -20,6 +19,7 @@ from kvstore.cli.service_output.present import now_ms, show_json
 from kvstore.cli.service_output.times import format_time
 from kvstore.cli.service_output.top_model import ServiceRow, TopModel
 from kvstore.cli.service_output.top_state import TopState, handle_key, visible
+from kvstore.cli.top_common import LiveCommand, is_live, text_options
 from kvstore.client.registry.values import Health, Selection
 
 if TYPE_CHECKING:

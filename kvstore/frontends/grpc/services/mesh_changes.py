@@ -21,7 +21,7 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, put_op, unchanged
 from kvstore.frontends.grpc.mesh_config import MeshConfigSource
 from kvstore.frontends.grpc.services import mesh_messages as messages
-from kvstore.frontends.grpc.services.mesh_later_kinds import (
+from kvstore.frontends.grpc.services.mesh_kind_permissions import (
     has_later_kinds,
     slice_denial,
     without_denied,
@@ -32,7 +32,7 @@ from kvstore.frontends.grpc.services.mesh_permissions import (
     resource_not_found,
     title_of,
 )
-from kvstore.mesh.applying import (
+from kvstore.mesh.apply_plan import (
     ApplyOutcome,
     ApplyStep,
     LoadResult,

@@ -6,16 +6,16 @@ import json
 from collections.abc import Iterable
 from typing import Any, Final
 
-from kvstore.mesh.applying import ApplyOutcome, ApplyStep, Manifest
+from kvstore.mesh.apply_plan import ApplyOutcome, ApplyStep, Manifest
 from kvstore.mesh.diff import FieldChange
 from kvstore.mesh.explain import ExplainFinding, Explanation, RouteSummary
 from kvstore.mesh.explain.request import Request, parse_claims
 from kvstore.mesh.kinds import kind_of
 from kvstore.mesh.lint import ClientType
+from kvstore.mesh.manifest_parser import Problem
 from kvstore.mesh.model import AnyDocument, Kind
 from kvstore.mesh.names import DocumentName, check_document_name, document_of_key
 from kvstore.mesh.proxies import Proxy
-from kvstore.mesh.reading import Problem
 from kvstore.model.names import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
 

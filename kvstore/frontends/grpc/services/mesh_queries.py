@@ -14,7 +14,7 @@ from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.mesh_config import MeshConfigSource
 from kvstore.frontends.grpc.proxy_status import ProxyCollector
 from kvstore.frontends.grpc.services import mesh_messages as messages
-from kvstore.frontends.grpc.services.mesh_later_kinds import without_denied
+from kvstore.frontends.grpc.services.mesh_kind_permissions import without_denied
 from kvstore.frontends.grpc.services.mesh_permissions import (
     KeyRanges,
     ReadableSnapshot,
@@ -25,18 +25,18 @@ from kvstore.frontends.grpc.services.mesh_permissions import (
     resource_not_found,
 )
 from kvstore.frontends.grpc.services.mesh_status import MeshStatus
-from kvstore.mesh.applying import LoadResult, load, warnings
+from kvstore.mesh.apply_plan import LoadResult, load, warnings
 from kvstore.mesh.config_cache import ConfigSnapshot
 from kvstore.mesh.envoy.names import INBOUND
 from kvstore.mesh.explain import ExplainFinding, Explanation, explain
-from kvstore.mesh.explain.wording import describe_subject
+from kvstore.mesh.explain.descriptions import describe_subject
 from kvstore.mesh.kinds import kind_of
 from kvstore.mesh.lint import ClientType, LintWarning, check, unsupported
 from kvstore.mesh.lint.warning import format_list
+from kvstore.mesh.manifest_parser import Problem
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DocumentName, Scope, document_key
 from kvstore.mesh.proxies import Proxy
-from kvstore.mesh.reading import Problem
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.catalog import Catalog

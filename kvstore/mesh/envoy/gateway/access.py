@@ -35,7 +35,7 @@ def request_rules_of(
     return (inbound_policies or policies_of(context, port)).rules(
         sees_requests=True,
         is_strict=bool(modes) and _MUTUAL.issuperset(modes),
-        is_split=is_split(context.world.policies),
+        is_split=is_split(context.push.policies),
     )
 
 

@@ -35,7 +35,7 @@ from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.gateway.security import security_filters
 from kvstore.mesh.envoy.gateway.tls import downstream_tls
 from kvstore.mesh.envoy.gateway.udp import datagram_listener
-from kvstore.mesh.envoy.handshakes import allowed_identities
+from kvstore.mesh.envoy.handshake_authorization import allowed_identities
 from kvstore.mesh.envoy.listeners import TcpChainBuilder, after_providers
 from kvstore.mesh.envoy.messages import packed, socket_address
 from kvstore.mesh.envoy.node_metadata import ListenAddress
@@ -106,7 +106,7 @@ class _Chains:
         self._policies = policies_of(context, gateway_port)
         _, self._key_servers = self._policies.tokens()
         self._streams = TcpChainBuilder(context, gateway_port.name, gateway_port.called)
-        self._certificates = ClientCertificates(context.world.policies)
+        self._certificates = ClientCertificates(context.push.policies)
         self._tables: dict[str, None] = {}
         self._taken: set[str] = set()
 
@@ -172,7 +172,7 @@ class _Chains:
         tls, client = served.server.tls, self._context.client
         assert tls is not None
         if tls.mode is ServerTlsMode.ISTIO_MUTUAL:
-            any_identity = allowed_identities((), *self._context.world.policies.domains)
+            any_identity = allowed_identities((), *self._context.push.policies.domains)
             return downstream_mutual_tls(client.identity, any_identity) if client.identity else None
         assert client.gateway is not None
         addresses = (self._port.own, *client.gateway.listen)
@@ -237,7 +237,7 @@ class _Chains:
         checks = security_filters(self._policies, client.gateway)
         filters = [key_from_url(), web, stats, cors, *checks, fault]
         path_options = (
-            NORMALIZE_PATHS if is_split(self._context.world.policies) else self._policies.paths
+            NORMALIZE_PATHS if is_split(self._context.push.policies) else self._policies.paths
         )
         settings = replace(client.gateway, trusted_hops=self._context.trusted_hops)
         return gateway_manager(replace(client, gateway=settings), table, filters, path_options)

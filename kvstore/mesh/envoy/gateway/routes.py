@@ -28,8 +28,8 @@ from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.mesh.envoy.gateway.local_rate_limit import add_rate_limits
-from kvstore.mesh.envoy.gateway.order import is_catch_all, longest_first
 from kvstore.mesh.envoy.gateway.ports import BoundServer
+from kvstore.mesh.envoy.gateway.route_order import is_catch_all, longest_first
 from kvstore.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import number, packed, struct
@@ -79,7 +79,7 @@ class GatewayRoutes:
         self._is_open = settings.is_open
         self._context = context
         self._maker = RouteBuilder(context, port)
-        self._certificates = ClientCertificates(context.world.policies)
+        self._certificates = ClientCertificates(context.push.policies)
         self._closed: dict[Host, str] = {}
 
     @property
@@ -150,7 +150,7 @@ class GatewayRoutes:
 
     def _maintenance(self, host: Host) -> str:
         if host not in self._closed:
-            policies, caller = self._context.world.policies, self._context.caller
+            policies, caller = self._context.push.policies, self._context.caller
             document = virtual_service_of(policies, host, caller).document
             self._closed[host] = document.spec.notes.maintenance if document else ""
         return self._closed[host]
@@ -237,7 +237,7 @@ def services_of(
     context: TranslationContext, served: BoundServer
 ) -> Iterator[tuple[Document[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, with their routes for it."""
-    for found in bound_to(context.world.policies, served.gateway, served.server, context.caller):
+    for found in bound_to(context.push.policies, served.gateway, served.server, context.caller):
         context.depend_on(found[0])
         yield found
 

@@ -23,9 +23,9 @@ from typing import IO, Final
 
 import msgpack
 
+from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.etcd_log import check_not_behind_wal, log_segments
 from kvstore.store.backup.importing import import_file, last_entry
-from kvstore.store.backup.reading import BoltFile, is_bolt
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.unpacking import UnpackError, unpack
 from kvstore.store.node.config import NodeConfig

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.agent.kubernetes.from_kubernetes import ServiceSelector, instances_of
 from kvstore.agent.kubernetes.objects import Name
-from kvstore.agent.kubernetes.publishing import desired_objects, with_fields
-from kvstore.agent.kubernetes.registering import ServiceSelector, instances_of
+from kvstore.agent.kubernetes.to_kubernetes import desired_objects, with_fields
 from kvstore.model.instances import Instance, Status
 
 NAME = Name("shop", "cart")

@@ -15,7 +15,7 @@ from kvstore.client import (
     LockTimeoutError,
     PreconditionError,
 )
-from tests.support.quiet import failure, until
+from tests.support.time_limits import failure, until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 

@@ -26,7 +26,7 @@ from kvstore.client import (
     operations,
     values,
 )
-from tests.support.quiet import failure, until
+from tests.support.time_limits import failure, until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.frontends.grpc.conftest import Local
 

@@ -18,7 +18,7 @@ from kvstore.client import (
     Put,
 )
 from kvstore.client.recipes import divide
-from tests.support.quiet import failure, until
+from tests.support.time_limits import failure, until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 

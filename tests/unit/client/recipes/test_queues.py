@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import LeaseLostError, PreconditionError
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 

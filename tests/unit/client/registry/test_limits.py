@@ -20,8 +20,8 @@ from kvstore.client.registry import (
     deadline,
     judge,
 )
-from tests.support.quiet import until
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.support.time_limits import until
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 class Clock:

@@ -22,7 +22,7 @@ from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
 from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
 from tests.support.builds import environment
 from tests.support.fake_registry import FakeRegistry
-from tests.support.quiet import failure, until
+from tests.support.time_limits import failure, until
 
 ROOT = Path(__file__).parents[4]
 

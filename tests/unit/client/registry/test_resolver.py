@@ -34,7 +34,7 @@ from kvstore.client.registry import (
 )
 from kvstore.pb import registry_pb2 as pb
 from tests.support.fake_registry import FakeRegistry
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.client.registry.helpers import put
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from kvstore.frontends.consul.filtering import Pattern, PatternError
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 
 @pytest.mark.parametrize(

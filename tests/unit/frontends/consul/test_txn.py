@@ -86,7 +86,7 @@ async def test_operations_see_each_other(tmp_path: Path) -> None:
         entries = json_of(await frontends.get("/v1/kv/?recurse"))
         assert [(e["Key"], e["Value"], e["Flags"]) for e in entries] == [
             ("a/3", "eg==", 5),
-            ("b", "YW5ldw==", 0),
+            ("b", "bmV4dA==", 0),
         ]
         assert entries[1]["CreateIndex"] == entries[1]["ModifyIndex"]
 

@@ -10,7 +10,6 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from kvstore.frontends.dns.answers import DnsAnswer
-from kvstore.frontends.dns.budget import BackgroundWorker, TimeBudget
 from kvstore.frontends.dns.cache import CacheEntry, ResponseCache
 from kvstore.frontends.dns.limits import UNPARSED_MAX, WAITING_MAX
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters, kernel_drops
@@ -25,6 +24,7 @@ from kvstore.frontends.dns.names import (
 from kvstore.frontends.dns.records import address
 from kvstore.frontends.dns.responder import Deferred
 from kvstore.frontends.dns.settings import BadZoneError, make_settings
+from kvstore.frontends.dns.time_budget import BackgroundWorker, TimeBudget
 from kvstore.frontends.dns.wire import EncodedAnswer
 from kvstore.model.instances import encode
 from kvstore.model.names import InstanceName

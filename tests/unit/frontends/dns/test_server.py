@@ -18,20 +18,20 @@ import dns.message
 import dns.rcode
 import pytest
 
-from kvstore.frontends.dns.budget import TimeBudget
 from kvstore.frontends.dns.limits import UNPARSED_MAX
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.frontends.dns.tcp import TcpEndpoint
+from kvstore.frontends.dns.time_budget import TimeBudget
 from kvstore.model.instances import Reason, Status, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.server.dns import bind_dns
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.dns.fakes import FakeCatalog, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
 from tests.unit.registry.cluster import PAYMENT, deregister, payment, register, registry_cluster

@@ -26,7 +26,7 @@ from kvstore.registry.catalog import (
     Service,
     Subscription,
 )
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.eureka.eureka import ClientCache
 from tests.unit.store.node.on_loop import on_loop
 

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from kvstore.frontends.ext_authz.service import QuotaService
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.pb import authorization_pb2, gateway_pb2
 from kvstore.security.settings import LoginConfig
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster

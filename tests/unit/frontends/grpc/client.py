@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from kvstore.pb import kv_pb2, rpc_pb2, v3election_pb2, v3lock_pb2
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 RANGE_ALL = {"key": b"\0", "range_end": b"\0"}
 

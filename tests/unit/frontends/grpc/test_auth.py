@@ -20,7 +20,7 @@ import grpc
 import pytest
 
 from kvstore import client as clients
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from tests.unit.frontends.grpc.client import (

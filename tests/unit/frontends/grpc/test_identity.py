@@ -14,7 +14,7 @@ from cryptography import x509
 
 from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, Code, EtcdError
 from kvstore.frontends.grpc.call import Call, UnaryMethod
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2, secrets_pb2
 from kvstore.security.certificates import make_request, new_key, private_pem

@@ -14,7 +14,7 @@ from kvstore.client import users as accounts
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
 from kvstore.frontends.grpc.services import mesh_changes
-from kvstore.mesh.applying import Manifest, load
+from kvstore.mesh.apply_plan import Manifest, load
 from kvstore.mesh.names import Scope
 from kvstore.mesh.proxies import Proxy, RejectedResource
 from kvstore.pb import mesh_pb2 as pb

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.frontends.grpc import mesh_config
 from kvstore.frontends.grpc.mesh_config import MeshConfigSource
-from kvstore.mesh.reading import encode
+from kvstore.mesh.manifest_parser import encode
 from kvstore.mesh.traffic import DestinationRule
 from kvstore.model.names import ServiceName
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem

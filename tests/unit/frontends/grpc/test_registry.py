@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.model.instances import to_json
 from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb

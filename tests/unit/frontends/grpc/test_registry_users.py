@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig

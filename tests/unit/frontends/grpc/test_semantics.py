@@ -13,7 +13,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2, v3election_pb2, v3lock_pb2
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.frontends.grpc.client import (
     Client,
     create,

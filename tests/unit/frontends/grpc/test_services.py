@@ -20,7 +20,7 @@ from kvstore import errors
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.pb import health_pb2, reflection_pb2, rpc_pb2, v3lock_pb2
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.frontends.grpc.client import Client, create, op_delete, op_put, op_txn
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.local_node import LocalNode

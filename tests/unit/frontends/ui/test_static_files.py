@@ -41,7 +41,7 @@ async def test_files_are_compressed_and_cached_until_they_change(tmp_path: Path)
         assert 10 < len(links) < len(SCRIPTS)  # only the first view's scripts are preloaded
         assert {(await opened.get(f"/{each}")).status for each in links} == {200}
         assert (await opened.get("/ui", allow_redirects=False)).headers["Location"] == "/"
-        assert (await opened.get("/ui/0123/../pages.py")).status == 404
+        assert (await opened.get("/ui/0123/../bbolt_format.py")).status == 404
         assert (await opened.request("POST", "/")).status == 405
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 from envoy.service.discovery.v3 import discovery_pb2 as ads
 
-from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.registry.registry import Registry

@@ -17,8 +17,8 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from kvstore.mesh.envoy.node_metadata import client_of_node
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import encode, read
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import encode, read
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service

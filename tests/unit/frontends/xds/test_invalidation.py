@@ -14,10 +14,10 @@ from kvstore.frontends.xds.invalidation import scope_of_change
 from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from tests.golden.test_mesh import CLIENTS, FILES, SEPARATOR
 from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import SHOP, proxyless_client, sidecar

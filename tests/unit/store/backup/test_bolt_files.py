@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.store.backup.pages import PAGE_BYTES
-from kvstore.store.backup.reading import BoltFile, is_bolt
-from kvstore.store.backup.writing import BoltWriter, Record, in_memory
+from kvstore.store.backup.bbolt_format import PAGE_BYTES
+from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
+from kvstore.store.backup.bbolt_writer import BoltWriter, Record, in_memory
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.backup import buckets
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.export_process import ExportedStore
-from kvstore.store.backup.reading import BoltFile
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
 from kvstore.store.storage.lmdb_store import LmdbStore

@@ -17,8 +17,8 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.servers import free_ports
-from tests.unit.store.node.leaping import LeapingHost, LeapingLoop
 from tests.unit.store.node.loopback import LoopbackNetwork
+from tests.unit.store.node.time_skipping_loop import LeapingHost, LeapingLoop
 
 FAST = {"heartbeat_ms": 20, "election_ms": 600}
 """Short timeouts for real-time loops. On a loop that skips time, waiting is free and heartbeats are

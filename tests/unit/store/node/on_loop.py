@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any
 
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 Test = Callable[..., Coroutine[Any, Any, None]]
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.errors import EtcdError
 from kvstore.pb import kv_pb2, rpc_pb2
-from kvstore.store.backup.reading import BoltFile
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind

@@ -27,7 +27,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, WalCorruptError, WalMissingError
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
-from tests.support.power import simulate_reboot
+from tests.support.power_loss import simulate_reboot
 from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
 from tests.unit.store.node.on_loop import on_loop
 

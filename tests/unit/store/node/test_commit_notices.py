@@ -10,7 +10,7 @@ import pytest
 from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
 from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
-from tests.unit.store.node.hand_loop import HandLoop
+from tests.unit.store.node.manual_loop import HandLoop
 
 LEADER, FOLLOWER, OTHER = 1, 2, 3
 

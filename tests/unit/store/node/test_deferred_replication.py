@@ -9,7 +9,7 @@ from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
 from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply
 from raft.types import Entry
-from tests.unit.store.node.hand_loop import HandLoop
+from tests.unit.store.node.manual_loop import HandLoop
 
 LEADER, QUICK, SLOW, LEARNER = 1, 2, 3, 9
 STEP_S = DEFERRED_SEND_DELAY_S / 10

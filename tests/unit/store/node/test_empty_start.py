@@ -17,7 +17,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.statemachine import Member
 from raft.types import HardState, Role
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.store.node.nodes import Nodes, get, put, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.node.node import Node
-from tests.unit.store.node.leaping import LeapingLoop
 from tests.unit.store.node.nodes import running
 from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 def long_turns(node: Node) -> float:

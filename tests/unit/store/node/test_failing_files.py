@@ -13,7 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
-from tests.support.power import simulate_reboot, store_path
+from tests.support.power_loss import simulate_reboot, store_path
 from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
 from tests.unit.store.node.on_loop import on_loop
 

@@ -12,7 +12,7 @@ from kvstore.base import faults
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
-from tests.support.power import scramble_store, simulate_reboot
+from tests.support.power_loss import scramble_store, simulate_reboot
 from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
 from tests.unit.store.node.on_loop import on_loop
 

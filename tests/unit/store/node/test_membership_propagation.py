@@ -13,7 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.transport import Cluster
 from kvstore.store.statemachine import Member
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 OWN, CLUSTER = 9, 0xC1
 

@@ -16,16 +16,15 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.backup.reading import BoltFile
+from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.statemachine import CommandKind
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
-from tests.support.quiet import within_s
 from tests.support.store_reads import snapshot_chunks
-from tests.unit.store.node.leaping import LeapingLoop
+from tests.support.time_limits import within_s
 from tests.unit.store.node.nodes import (
     Nodes,
     forget_log,
@@ -37,6 +36,7 @@ from tests.unit.store.node.nodes import (
     until,
 )
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 @on_loop

@@ -12,7 +12,7 @@ import pytest
 from kvstore.store.node.errors import NotAMemberError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.store.node.nodes import Nodes, get, put, until
 from tests.unit.store.node.on_loop import on_loop
 

@@ -15,9 +15,9 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.leaping import LeapingLoop
 from tests.unit.store.node.nodes import get, put, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 SLEEP_S: Final = 0.5
 """The sleep after each slice."""

@@ -12,7 +12,7 @@ from kvstore.store.peers import channel, link, outbox, window, wire
 from kvstore.store.peers.network import Peers
 from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,

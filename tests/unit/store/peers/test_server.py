@@ -148,7 +148,7 @@ GARBAGE = {
     "messages first": wire.frame(FrameKind.MESSAGES, [to_wire(heartbeat(2, 1))]),
     "magic": wire.frame(FrameKind.HELLO, "etcd", 1, 1, CLUSTER, 2, 1, []),
     "short hello": wire.frame(FrameKind.HELLO, wire.MAGIC, 1),
-    "cluster request": wire.frame(FrameKind.ASK_CLUSTER, "etcd", 1),
+    "cluster request": wire.frame(FrameKind.CLUSTER_REQUEST, "etcd", 1),
 }
 
 

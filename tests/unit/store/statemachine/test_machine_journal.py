@@ -26,7 +26,7 @@ from kvstore.store.statemachine import (
     expiry_payload,
     read_outcomes,
 )
-from kvstore.store.statemachine.journal import Journal
+from kvstore.store.statemachine.change_journal import Journal
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
 from tests.support.store_reads import journal_since

@@ -12,7 +12,7 @@ from hpack import Decoder, Encoder
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.frames import Frame, FrameSplitter
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 
 Headers = list[tuple[str, str]]
 

@@ -15,7 +15,7 @@ from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.client_socket import ServerState
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.frames import Setting
-from tests.support.quiet import until, within_s
+from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import (
     ClosedError,
     Raw,

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.errors import ErrorCode
-from tests.support.quiet import until
+from tests.support.time_limits import until
 from tests.unit.frontends.grpc.http2.raw import PATH, Headers, Raw, message
 from tests.unit.frontends.grpc.http2.test_transport import Running, running
 

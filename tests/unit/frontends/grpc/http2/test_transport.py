@@ -20,7 +20,7 @@ from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.transport import Http2Transport
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import PATH, Raw, message
 from tests.unit.frontends.grpc.http2.server import Methods
 from tests.unit.frontends.grpc.serving import MAX_REQUEST_BYTES, LoopThread, has_uvloop

@@ -12,7 +12,7 @@ import pytest
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.frames import Setting
 from kvstore.pb import rpc_pb2
-from tests.support.quiet import within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.client import Client, create
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.http2.raw import Raw, message, request_headers

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from tests.unit.store.node.leaping import LeapingHost, LeapingLoop
+from tests.unit.store.node.time_skipping_loop import LeapingHost, LeapingLoop
 
 
 def run(test: object) -> None:

@@ -2,7 +2,7 @@
 
 One process can simulate hundreds, so their cost to the leader can be measured on a small host. Like
 real learners, those behind a relay report the relay's progress to the leader. `python -m
-tests.support.quick_learners ENDPOINT COUNT` adds them, prints `ready`, and runs until stdin is
+tests.support.fake_learners ENDPOINT COUNT` adds them, prints `ready`, and runs until stdin is
 closed.
 """
 

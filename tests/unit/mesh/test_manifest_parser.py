@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.mesh.access import Action, MutualTls
 from kvstore.mesh.common_types import Match, Protocol, StringMatch
-from kvstore.mesh.entries import Resolution, lookup_of
+from kvstore.mesh.manifest_parser import decode, encode, read
 from kvstore.mesh.names import DocumentName, Scope
-from kvstore.mesh.reading import decode, encode, read
+from kvstore.mesh.registry_entries import Resolution, lookup_of
 from kvstore.mesh.routing import Destination, HttpMatch, Mirror, Retries, weighted_targets
 from kvstore.mesh.traffic import Balance, ClientTlsMode
 from kvstore.model.names import ServiceName, ValidationError

@@ -3,7 +3,7 @@
 The sidecar of a transparent application connects from the host's network, so it could reach another
 workload's application directly, or send requests with that workload's identity. Each agent
 therefore claims those ports as private, and transparent agents block them
-(`kvstore.agent.transparent.host_guard`).
+(`kvstore.agent.transparent.port_firewall`).
 
 A claim is the name of an abstract Unix socket. It needs no directory and no privileges, every user
 of the network namespace can see it, and it expires with the last process that holds the socket.
@@ -29,14 +29,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.envoy.limits import GUARD_RETRY_S, GUARD_TIMEOUT_S
+from kvstore.agent.envoy.limits import FIREWALL_RETRY_S, FIREWALL_TIMEOUT_S
 
 __all__ = (
     "CONFIRMED",
     "SIDECAR_ADDRESSES",
     "Claims",
     "HostPorts",
-    "guard_socket",
+    "firewall_socket",
     "parse_claims",
     "socket_names",
 )
@@ -48,8 +48,8 @@ SIDECAR_ADDRESSES: Final = (
 )
 """The first and last address of outbound listeners. All ports of this range are private."""
 CONFIRMED: Final = b"+"
-"""A guard's response once it blocks all claimed ports."""
-_GUARD: Final = "kvstore-guard/"
+"""A firewall's response once it blocks all claimed ports."""
+_FIREWALL: Final = "kvstore-guard/"
 _NAME: Final = re.compile(rb" @(kvstore-[!-~]+)$", re.MULTILINE)
 _CLAIM: Final = re.compile(
     r"kvstore-(private|public|sidecar)/(?:\[?([0-9a-fA-F.:]+)\]?:)?([0-9]{1,5})(?:/[0-9a-f]+)?"
@@ -86,7 +86,7 @@ class Claims:
         """Claims ports, and returns when the transparent agents of this host block them."""
         self._private += (_bound(f"kvstore-private/{port}/") for port in ports)
         names = await asyncio.to_thread(socket_names)
-        await asyncio.gather(*(_notify(each) for each in names if each.startswith(_GUARD)))
+        await asyncio.gather(*(_notify(each) for each in names if each.startswith(_FIREWALL)))
 
     def close(self) -> None:
         """Withdraws all claims."""
@@ -95,9 +95,9 @@ class Claims:
                 held.pop().close()
 
 
-def guard_socket() -> socket.socket:
+def firewall_socket() -> socket.socket:
     """Returns a listening socket to which agents connect after they have claimed ports."""
-    listener = _bound(_GUARD)
+    listener = _bound(_FIREWALL)
     listener.listen()
     return listener
 
@@ -108,41 +108,41 @@ def _bound(prefix: str) -> socket.socket:
     return sock
 
 
-async def _notify(guard: str) -> None:
-    """Returns when a guard has confirmed the claims or has exited.
+async def _notify(firewall: str) -> None:
+    """Returns when a firewall has confirmed the claims or has exited.
 
-    Any local user can bind a guard's name, so only a guard of root or of this user may delay the
-    start indefinitely.
+    Any local user can bind a firewall's name, so only a firewall of root or of this user may delay
+    the start indefinitely.
     """
     while True:
         try:
-            reader, writer = await asyncio.open_unix_connection(f"\0{guard}")
+            reader, writer = await asyncio.open_unix_connection(f"\0{firewall}")
         except OSError as error:
             # Connection refused means that it has exited or has not read the claims yet.
             if not isinstance(error, ConnectionRefusedError):
-                _LOG.warning("cannot notify the transparent agent at %s: %s", guard, error)
+                _LOG.warning("cannot notify the transparent agent at %s: %s", firewall, error)
             return
         with contextlib.closing(writer):
             is_trusted = _peer_uid(writer) in (0, os.geteuid())
-            if await _is_confirmed(reader, guard, waits=is_trusted) or not is_trusted:
+            if await _is_confirmed(reader, firewall, waits=is_trusted) or not is_trusted:
                 return
-        await asyncio.sleep(GUARD_RETRY_S)
+        await asyncio.sleep(FIREWALL_RETRY_S)
 
 
-async def _is_confirmed(reader: asyncio.StreamReader, guard: str, *, waits: bool) -> bool:
+async def _is_confirmed(reader: asyncio.StreamReader, firewall: str, *, waits: bool) -> bool:
     while True:
         try:
-            async with asyncio.timeout(GUARD_TIMEOUT_S):
+            async with asyncio.timeout(FIREWALL_TIMEOUT_S):
                 return await reader.read(1) == CONFIRMED
         except TimeoutError:
             _LOG.warning(
                 "a transparent agent on this host did not confirm within %g s that it blocks this "
                 "workload's ports; %s; to find it, run: ss -xlp | grep %s",
-                GUARD_TIMEOUT_S,
+                FIREWALL_TIMEOUT_S,
                 "waiting until it does or exits"
                 if waits
                 else "continuing, because it belongs to another user",
-                guard,
+                firewall,
             )
             if not waits:
                 return False

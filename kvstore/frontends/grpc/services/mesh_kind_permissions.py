@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from kvstore.frontends.grpc.services.mesh_permissions import keys_of_service
-from kvstore.mesh.applying import LoadResult, ParsedResource
+from kvstore.mesh.apply_plan import LoadResult, ParsedResource
 from kvstore.mesh.endpoint_slices import EndpointSlice
+from kvstore.mesh.manifest_parser import Problem, decode
 from kvstore.mesh.model import LATER_KINDS, Kind
 from kvstore.mesh.names import document_of_key
-from kvstore.mesh.reading import Problem, decode
 from kvstore.model.names import ServiceName, ValidationError
 from kvstore.registry.catalog_tables import StoredResource
 from kvstore.store.node.users import UserPermissions

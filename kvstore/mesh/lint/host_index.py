@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from kvstore.mesh.common_types import Labels, ServicePort
 from kvstore.mesh.endpoint_slices import targets_of
-from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.lint.workload_index import WorkloadIndex
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import workload_entries_of
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import ServiceView, Workload, service_ports
 from kvstore.model.names import ServiceName

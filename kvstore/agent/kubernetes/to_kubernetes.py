@@ -13,8 +13,8 @@ from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.from_kubernetes import MANAGED_BY, MANAGER, SERVICE_NAME
 from kvstore.agent.kubernetes.objects import Name, Object
-from kvstore.agent.kubernetes.registering import MANAGED_BY, MANAGER, SERVICE_NAME
 from kvstore.model.instances import ROUTABLE, Instance, Status
 from kvstore.model.routability import standby_rule
 

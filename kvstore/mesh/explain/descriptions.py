@@ -8,12 +8,12 @@ from typing import Final
 from kvstore.mesh.access import AuthorizationRule, Condition, Operation, Source
 from kvstore.mesh.common_types import ONE_MILLION, Labels, Match, StringMatch
 from kvstore.mesh.endpoint_slices import EndpointSlice
-from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
+from kvstore.mesh.gateway_api.descriptions import AnySpec, subject_of
 from kvstore.mesh.gateway_api.values import Namespace
-from kvstore.mesh.gateway_api.wording import AnySpec, subject_of
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import ROOT_NAMESPACE
+from kvstore.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.routing import (
     DEFAULT_RETRY_ON,
     HttpMatch,

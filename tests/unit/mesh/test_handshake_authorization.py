@@ -9,7 +9,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.extensions.string_matcher.lua.v3.lua_pb2 import Lua
 
 from kvstore.mesh.envoy.access import rules_of
-from kvstore.mesh.envoy.handshakes import allowed_identities, allows_unauthenticated
+from kvstore.mesh.envoy.handshake_authorization import allowed_identities, allows_unauthenticated
 from kvstore.mesh.envoy.node_metadata import Address, Inbound
 from tests.unit.mesh.builders import document
 

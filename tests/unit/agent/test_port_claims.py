@@ -8,10 +8,10 @@ import os
 
 import pytest
 
-from kvstore.agent.envoy import claims
-from kvstore.agent.envoy.claims import Claims, HostPorts, parse_claims
-from kvstore.agent.transparent import host_guard
-from kvstore.agent.transparent.host_guard import HostGuard
+from kvstore.agent.envoy import port_claims
+from kvstore.agent.envoy.port_claims import Claims, HostPorts, parse_claims
+from kvstore.agent.transparent import port_firewall
+from kvstore.agent.transparent.port_firewall import PortFirewall
 from kvstore.agent.transparent.rules import host_rules
 from tests.support.servers import free_ports
 
@@ -60,11 +60,11 @@ def test_a_claim_waits_until_its_port_is_blocked(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fails: bool
 ) -> None:
     (port,) = free_ports(1)
-    listener = claims.guard_socket()
-    monkeypatch.setattr(host_guard, "guard_socket", lambda: listener)
-    monkeypatch.setattr(host_guard, "GUARD_POLL_S", 0.01 if fails else 3600.0)
+    listener = port_claims.firewall_socket()
+    monkeypatch.setattr(port_firewall, "firewall_socket", lambda: listener)
+    monkeypatch.setattr(port_firewall, "FIREWALL_POLL_S", 0.01 if fails else 3600.0)
     # Hide the guards of other tests on this host.
-    monkeypatch.setattr(claims, "socket_names", lambda: {listener.getsockname()[1:].decode()})
+    monkeypatch.setattr(port_claims, "socket_names", lambda: {listener.getsockname()[1:].decode()})
     attempts: list[str] = []
 
     async def install(rules: str) -> None:
@@ -75,14 +75,14 @@ def test_a_claim_waits_until_its_port_is_blocked(
                 raise OSError("no space left")
 
     async def run() -> None:
-        guard, held = HostGuard(None, install), Claims()
+        firewall, held = PortFirewall(None, install), Claims()
         try:
-            await guard.open()
+            await firewall.open()
             await held.add_private([port])
             assert len(attempts) >= 1 + fails
         finally:
             held.close()
-            await guard.close()
+            await firewall.close()
 
     asyncio.run(run())
     assert [each.levelno for each in caplog.records] == [logging.ERROR] * fails
@@ -93,16 +93,18 @@ def test_a_claim_waits_until_its_port_is_blocked(
 def test_an_unresponsive_guard_delays_the_start_unless_it_is_another_users(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_trusted: bool
 ) -> None:
-    monkeypatch.setattr(claims, "GUARD_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(claims, "GUARD_RETRY_S", 0.0)
-    monkeypatch.setattr(claims, "_GUARD", "test-guard/")  # agents of other tests must not wait
+    monkeypatch.setattr(port_claims, "FIREWALL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(port_claims, "FIREWALL_RETRY_S", 0.0)
+    monkeypatch.setattr(
+        port_claims, "_FIREWALL", "test-guard/"
+    )  # agents of other tests must not wait
     if not is_trusted:
-        monkeypatch.setattr(claims, "_peer_uid", lambda _: os.geteuid() + 1)
+        monkeypatch.setattr(port_claims, "_peer_uid", lambda _: os.geteuid() + 1)
 
     async def run() -> None:
-        with claims.guard_socket() as listener:
+        with port_claims.firewall_socket() as listener:
             name = listener.getsockname()[1:].decode()
-            monkeypatch.setattr(claims, "socket_names", lambda: {name, "test-guard/gone"})
+            monkeypatch.setattr(port_claims, "socket_names", lambda: {name, "test-guard/gone"})
             claiming = asyncio.create_task(Claims().add_private([]))
             while len(caplog.messages) < 2 and not claiming.done():
                 await asyncio.wait([claiming], timeout=0.01)

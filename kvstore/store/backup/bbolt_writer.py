@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
-from kvstore.store.backup.pages import (
+from kvstore.store.backup.bbolt_format import (
     BRANCH,
     BRANCH_ELEMENT,
     BUCKET,

@@ -76,7 +76,7 @@ def gateway_table(
     found.add_unknown()
     config = table(name, found.hosts)
     config.ignore_port_in_host_matching = True
-    add_token_buckets(config, context.world.policies.virtual_services)
+    add_token_buckets(config, context.push.policies.virtual_services)
     called = [
         Reference(ResourceType.CLUSTER, it) for it in secure_table(config, context, gateway_port)
     ]
@@ -176,8 +176,8 @@ class _Table:
     def add_services(self) -> Iterator[None]:
         """Adds the built-in host names of all services, yielding periodically."""
         context, suffix = self._context, self._settings.suffix
-        domain = context.world.domain
-        retries = context.world.policies.settings.default_http_retry_policy
+        domain = context.push.domain
+        retries = context.push.policies.settings.default_http_retry_policy
         requires_key = not self._settings.is_open
         naming = Naming(context.client.namespace, suffix, domain, requires_key, retries)
         taken = frozenset(name for name in self._taken if covers(f"*.{suffix}", name))
@@ -216,7 +216,7 @@ class _Table:
 
     def _routed_services(self) -> tuple[set[ServiceName], list[str]]:
         """Returns the services and the wildcard hosts that VirtualServices name."""
-        policies = self._context.world.policies
+        policies = self._context.push.policies
         hosts = {host.name: host for it in policies.virtual_services for host in it.spec.hosts}
         found = {host.service for host in hosts.values() if host.service}
         return found, [name for name in hosts if name.startswith("*")]
@@ -225,7 +225,7 @@ class _Table:
         """Returns the HTTP port of each Kubernetes Service, or 0 if it has none."""
         found = {}
         client = self._context.client
-        for each in self._context.world.policies.kubernetes_services:
+        for each in self._context.push.policies.kubernetes_services:
             port = next((port for port in each.spec.ports if port.protocol.is_http), None)
             service = each.spec.host.service
             if service and (client.may_read is None or client.may_read(service)):
@@ -256,7 +256,7 @@ class _Table:
     def _mesh_routes(self, host: Host, port: int) -> list[RouteEntry]:
         """Returns the mesh routes of a service."""
         context = self._context
-        document = virtual_service_of(context.world.policies, host, context.caller).document
+        document = virtual_service_of(context.push.policies, host, context.caller).document
         if document is None:
             return []
         context.depend_on(document)

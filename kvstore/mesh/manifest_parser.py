@@ -16,7 +16,6 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.strict_yaml import DocumentError, SourceNode, node_from_json, parse_yaml_stream
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
 from kvstore.mesh.endpoint_slices import EndpointSlice
-from kvstore.mesh.entries import KubernetesService
 from kvstore.mesh.gateway import GatewayAnnotations
 from kvstore.mesh.gateway_api import schema as gateway_api
 from kvstore.mesh.gateway_api.values import GROUP, Namespace, Route
@@ -30,6 +29,7 @@ from kvstore.mesh.names import (
     document_of_key,
     host_of_service,
 )
+from kvstore.mesh.registry_entries import KubernetesService
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.schema.access import (
     AUTHORIZATION_POLICY,

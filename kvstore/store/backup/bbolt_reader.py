@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.store.backup.pages import (
+from kvstore.store.backup.bbolt_format import (
     BRANCH,
     BRANCH_ELEMENT,
     BUCKET,

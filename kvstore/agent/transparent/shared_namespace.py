@@ -18,8 +18,8 @@ from typing import Any, Final
 from kvstore.agent.config import OpenPort
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.transparent.limits import DNS_PORT, GROUP
+from kvstore.agent.transparent.network_commands import run_tools
 from kvstore.agent.transparent.rules import shared_commands, shared_rules
-from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult

@@ -7,11 +7,11 @@ import yaml
 
 from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain.explanation import explain
-from kvstore.mesh.gateway_api.existence import backend_exists
+from kvstore.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Host, host_of_service
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.names import ServiceName
 from tests.support.endpoint_slices import service
 from tests.support.gateway_api import route, rule

@@ -1,7 +1,7 @@
 """Blocks a transparent application's access to the private ports of other workloads on its host.
 
-The guard turns the claims of all agents (`kvstore.agent.envoy.claims`) into rules in the
-application's network namespace. A new agent notifies the guard and waits for its confirmation
+The firewall turns the claims of all agents (`kvstore.agent.envoy.port_claims`) into rules in the
+application's network namespace. A new agent notifies the firewall and waits for its confirmation
 before it starts Envoy or an application, so a private port is blocked before it opens. Polling
 picks up expired claims, new host addresses, and agents that send no notification.
 """
@@ -13,21 +13,21 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection
 
-from kvstore.agent.envoy.claims import CONFIRMED, guard_socket, parse_claims, socket_names
+from kvstore.agent.envoy.port_claims import CONFIRMED, firewall_socket, parse_claims, socket_names
 from kvstore.agent.exits import StartError
-from kvstore.agent.transparent.limits import GUARD_POLL_S
+from kvstore.agent.transparent.limits import FIREWALL_POLL_S
 from kvstore.agent.transparent.local_routes import local_networks
+from kvstore.agent.transparent.network_commands import failed
 from kvstore.agent.transparent.rules import host_rules
-from kvstore.agent.transparent.tools import failed
 from kvstore.base.listeners import ConnectionListener
 
-__all__ = ("HostGuard",)
+__all__ = ("PortFirewall",)
 
 _LOG = logging.getLogger(__name__)
 
 
-class HostGuard:
-    """The host firewall of one application. Must be closed, even if `open` fails."""
+class PortFirewall:
+    """The port firewall of one application. Must be closed, even if `open` fails."""
 
     def __init__(
         self, allowed: Collection[int] | None, install: Callable[[str], Awaitable[None]]
@@ -48,13 +48,13 @@ class HostGuard:
         """Installs the rules and keeps them up to date. Raises StartError."""
         # Listen first: an agent either finds this socket, or has published its claims already.
         self._listener = ConnectionListener(
-            "agent notifications", lambda: _Notification(self._enqueue), [guard_socket()]
+            "agent notifications", lambda: _Notification(self._enqueue), [firewall_socket()]
         )
         try:
             await self._update()
         except OSError as error:
             raise failed(f"cannot block the ports of other workloads: {error}") from None
-        self._task = asyncio.create_task(self._run(), name="host guard")
+        self._task = asyncio.create_task(self._run(), name="port firewall")
 
     async def close(self) -> None:
         """Stops updating the rules."""
@@ -79,7 +79,7 @@ class HostGuard:
     async def _run(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(GUARD_POLL_S):
+                async with asyncio.timeout(FIREWALL_POLL_S):
                     await self._notified.wait()
             self._notified.clear()
             self._waiting = [each for each in self._waiting if not each.is_closing()]

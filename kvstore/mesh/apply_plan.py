@@ -12,9 +12,9 @@ from kvstore.mesh.diff import FieldChange, changes
 from kvstore.mesh.limits import DOCUMENTS_MAX
 from kvstore.mesh.lint import check
 from kvstore.mesh.lint.access import without_keys
+from kvstore.mesh.manifest_parser import Problem, duplicate_warning, encode, read
 from kvstore.mesh.model import LATER_KINDS, AnyDocument
 from kvstore.mesh.names import Scope
-from kvstore.mesh.reading import Problem, duplicate_warning, encode, read
 from kvstore.mesh.workloads import ServiceView
 from kvstore.model.names import ValidationError
 

@@ -19,9 +19,9 @@ from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.explain.explanation import explain
 from kvstore.mesh.lint import check
+from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import read
 from kvstore.model.names import ValidationError
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.frontends.xds.client import Client, register, served

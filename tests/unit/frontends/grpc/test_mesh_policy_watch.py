@@ -18,7 +18,7 @@ from kvstore.client.registry import (
 )
 from tests.support.grpc_apps import METHOD, Shop
 from tests.support.member_thread import member_thread
-from tests.support.quiet import until
+from tests.support.time_limits import until
 
 VERSIONS = {"a": "v1", "b": "v2"}
 ROUTES = """
