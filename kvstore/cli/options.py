@@ -50,6 +50,7 @@ def with_exit_code(error: click.UsageError, exit_code: int) -> click.UsageError:
     if isinstance(error, click.NoSuchOption) and error.ctx is not None:
         params = error.ctx.command.get_params(error.ctx)
         names = [name for each in params for name in each.opts if name.startswith("--")]
+        names = [name for name in names if name not in _old_names(params)]
         name = error.option_name
         error = click.UsageError(f"No such option {name!r}.{_suggestion(name, names)}", error.ctx)
     error.exit_code = exit_code  # type: ignore[misc]  # a class variable without need
@@ -99,21 +100,27 @@ DURATION = _Duration()
 
 
 class RenamedOption(click.Option):
-    """An option that also accepts its former name, which help and completion do not show."""
+    """An option that also accepts its former name, which help and error messages do not show."""
 
     def __init__(self, *arguments: Any, old_name: str, **attributes: Any) -> None:
         super().__init__(*arguments, **attributes)
         self.old_name = old_name
+        self.opts = [*self.opts, old_name]
 
-    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
-        super().add_to_parser(parser, ctx)
-        alias = copy.copy(self)
-        alias.opts = [self.old_name]
-        click.Option.add_to_parser(alias, parser, ctx)
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        return click.Option.get_help_record(self._without_old_name(), ctx)
+
+    def get_error_hint(self, ctx: Any) -> str:
+        return click.Option.get_error_hint(self._without_old_name(), ctx)
+
+    def _without_old_name(self) -> click.Option:
+        option = copy.copy(self)
+        option.opts = self.opts[:-1]
+        return option
 
 
-def _accepted_names(option: click.Option) -> list[str]:
-    return [*option.opts, option.old_name] if isinstance(option, RenamedOption) else option.opts
+def _old_names(params: Iterable[click.Parameter]) -> set[str]:
+    return {each.old_name for each in params if isinstance(each, RenamedOption)}
 
 
 class GlobalOption(click.Option):
@@ -276,7 +283,7 @@ class _GoFlags(click.Command):
             name: option.secondary_opts
             for option in self.params
             if isinstance(option, click.Option) and option.is_flag
-            for name in _accepted_names(option)
+            for name in option.opts
         }
         result: list[str] = []
         for position, arg in enumerate(args):
@@ -292,6 +299,12 @@ class _GoFlags(click.Command):
             else:
                 result.append(arg)
         return result
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
+        hidden = _old_names(self.params)
+        return [
+            item for item in super().shell_complete(ctx, incomplete) if item.value not in hidden
+        ]
 
     def get_short_help_str(self, limit: int = 0) -> str:
         """Returns the first line of the help without truncating it; the command list wraps it."""
@@ -385,7 +398,14 @@ class ClientGroup(_GoFlags, click.Group):
         self._aliases = aliases or {}
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
+        command = super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
+        if command is not None and cmd_name in self._aliases:
+            command = copy.copy(command)
+            command.hidden = True
+        return command
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted([*super().list_commands(ctx), *self._aliases])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -397,7 +417,8 @@ class ClientGroup(_GoFlags, click.Group):
             if self.get_command(ctx, full) is not None:
                 args = [full, *args[1:]]
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            error = no_such_command(args[0], self.list_commands(ctx), ctx)
+            names = [name for name in self.list_commands(ctx) if name not in self._aliases]
+            error = no_such_command(args[0], names, ctx)
             raise with_exit_code(error, self.usage_exit_code)
         return super().resolve_command(ctx, args)
 

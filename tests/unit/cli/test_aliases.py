@@ -31,7 +31,8 @@ def help_of(path: str) -> str:
     [("service", "guard", "self-preservation"), ("secret", "reseal", "reencrypt")],
 )
 def test_old_command_name_is_a_hidden_alias(group: str, old: str, new: str) -> None:
-    assert find(f"{group} {old}") is find(f"{group} {new}")
+    alias, command = find(f"{group} {old}"), find(f"{group} {new}")
+    assert vars(alias) == vars(command) | {"hidden": True}
     assert help_of(f"{group} {old}")
     assert new in help_of(group)
     assert old not in help_of(group)
@@ -58,6 +59,7 @@ def test_old_flag_is_a_hidden_alias(path: str, old: str, new: str, rest: str) ->
         return find(path).make_context(path, line.split(), parent=root).params
 
     assert parse(old + rest) == parse(new + rest)
+    assert any(old in each.opts for each in find(path).params)
     assert new in help_of(path)
     assert old not in help_of(path)
 
