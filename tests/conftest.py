@@ -16,6 +16,10 @@ builds.adopt()
 
 preloaded.install()
 
+# With the default of 700 allocations, garbage collection dominates the tests that build large
+# object graphs. Members and the CLI raise the threshold too.
+gc.set_threshold(50_000)
+
 # Example generation time is meaningless while other tests run in parallel.
 settings.register_profile("patient", suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")

@@ -178,7 +178,10 @@ def names_in_source() -> Counter[str]:
     for path in (ROOT / "kvstore").rglob("*.py"):
         if path.name in ("faults.py", "fault_points.py"):
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
+        source = path.read_text()
+        if "faults." not in source and "_point(" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
             if not isinstance(node, ast.Call):
                 continue
             called = ast.unparse(node.func)

@@ -39,7 +39,7 @@ from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.feeds import Batch
 from tests.unit.frontends.grpc.serving import transport
-from tests.unit.frontends.test_every_protocol import Frontends, serving
+from tests.unit.frontends.test_every_protocol import Protocols, serving
 from tests.unit.frontends.xds.client import Client as XdsClient
 from tests.unit.store.node.nodes import put
 from tests.unit.store.node.on_loop import on_loop
@@ -74,14 +74,14 @@ def address(position: int) -> str:
     return f"10.0.0.{position + 1}"
 
 
-async def store(frontends: Frontends, position: int, fields: dict[str, Any]) -> int:
+async def store(frontends: Protocols, position: int, fields: dict[str, Any]) -> int:
     value = json.dumps({"address": address(position), "port": 8080, **fields})
     key = f"/kvstore/services/default/pay/{position}"
     return await put(frontends.registry.node, key.encode(), value.encode())
 
 
 @asynccontextmanager
-async def grpc_endpoint(frontends: Frontends) -> AsyncIterator[str]:
+async def grpc_endpoint(frontends: Protocols) -> AsyncIterator[str]:
     DiscoveryService(frontends.registry, frontends.api).register()
     listener = transport(frontends.api.table)
     (endpoint,) = await listener.listen("127.0.0.1:0")
@@ -138,7 +138,7 @@ async def from_client(client: AsyncClient) -> dict[str, set[str]]:
     return found
 
 
-async def from_dns(frontends: Frontends, name: str, kind: str) -> set[str]:
+async def from_dns(frontends: Protocols, name: str, kind: str) -> set[str]:
     query = dns.message.make_query(name, kind, use_edns=0)
     response = await dns.asyncquery.tcp(query, "127.0.0.1", port=frontends.dns_port, timeout=30)
     section = response.additional if kind == "SRV" else response.answer
@@ -159,7 +159,7 @@ async def from_xds(endpoint: str) -> set[str]:
     }
 
 
-async def from_http(frontends: Frontends) -> dict[str, set[str]]:
+async def from_http(frontends: Protocols) -> dict[str, set[str]]:
     passing = await frontends.consul.get("health/service/pay?passing")
     query = await frontends.consul.get("query/nearby/execute")
     (application,) = (await frontends.eureka.json("apps"))["applications"]["application"]
@@ -170,7 +170,7 @@ async def from_http(frontends: Frontends) -> dict[str, set[str]]:
     }
 
 
-def from_kubernetes(frontends: Frontends) -> set[str]:
+def from_kubernetes(frontends: Protocols) -> set[str]:
     instances = [entry.valid_instance for entry in frontends.registry.catalog.entries(SERVICE)]
     objects = desired_objects(Name("default", "pay"), instances)
     assert objects is not None
@@ -204,7 +204,7 @@ async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> 
             assert summary.routable == len(positions), case
 
 
-async def from_find(frontends: Frontends) -> set[str]:
+async def from_find(frontends: Protocols) -> set[str]:
     async with frontends.consul.opened.session.get(
         f"{frontends.web_url}/api/v1/find/pay"
     ) as response:
