@@ -51,7 +51,7 @@ class FakeCluster:
         return (self.loop.time() - self.loop_began_s) / HOUR
 
     def identity(self, directory: Path, **more: Any) -> Identity:
-        options: Any = {"namespace": "shop", "chance": lambda: 0.5, "wall": self.wall, **more}
+        options: Any = {"namespace": "shop", "rng": lambda: 0.5, "wall": self.wall, **more}
         return Identity(self, "order", directory, **options)  # type: ignore[arg-type]
 
     async def call(self, call: Unary[Any]) -> Any:
