@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
@@ -52,6 +52,7 @@ from kvstore.registry.lifecycle import (
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, superseded, token_of, with_token
+from kvstore.registry.results import DeregisterResult, DrainResult, RegisterResult
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.subscribers import AckResult, AckTracker
@@ -63,39 +64,7 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine import Principal
 
-__all__ = (
-    "DeregisterResult",
-    "DrainResult",
-    "RegisterResult",
-    "RegistryService",
-    "address_and_ports",
-)
-
-
-class RegisterResult(NamedTuple):
-    """The result of a registration."""
-
-    entry: CatalogEntry
-    created: bool
-    """False if the instance already existed."""
-
-
-class DeregisterResult(NamedTuple):
-    """The result of a deregistration."""
-
-    last: CatalogEntry | None
-    """The removed entry, or None if the instance was not registered."""
-    acknowledged: AckResult | None
-    """Set if the caller requested to wait for acknowledgments."""
-    superseded: bool = False
-    """Another owner holds the ID, so nothing was removed."""
-
-
-class DrainResult(NamedTuple):
-    """The result of a drain request."""
-
-    entries: list[CatalogEntry]
-    acknowledged: AckResult | None
+__all__ = ("RegistryService", "address_and_ports")
 
 
 class RegistryService:

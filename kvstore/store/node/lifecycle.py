@@ -18,6 +18,7 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.core_counters import CoreCounters
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
 from kvstore.store.node.data.empty_start import GENESIS
@@ -130,7 +131,7 @@ class MemberRuntime:
         self._durable_members: Mapping[int, Member] = {}
         self._stopped = False
         self._notify_members_changed: Callable[[], None] = lambda: None
-        self._counted = (0, 0, 0, 0, 0)
+        self._counters = CoreCounters(metrics)
         self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
         self._install: asyncio.Task[None] | None = None
         self._sweep_delayed = False
@@ -496,7 +497,7 @@ class MemberRuntime:
 
     def after_tick(self) -> None:
         """Updates the metrics and the durable member list, and runs per-tick work."""
-        self._count()
+        self._counters.export(self.core)
         self.on_tick()
         self.durable_members()
         if self._campaigns_first:
@@ -506,30 +507,6 @@ class MemberRuntime:
         """Stops this removed member, by default after a delay that lets its last messages out."""
         delay_s = 0.0 if immediately else self.timing.election_s
         self._loop.call_later(delay_s, self._fail, StopReason(StopKind.REMOVED, _REMOVED))
-
-    def _count(self) -> None:
-        """Copies the core's counters into the metrics, on which the core does not depend."""
-        core = self.core
-        current = (
-            core.leader_changes,
-            core.failed_proposals,
-            core.rounds.slow,
-            core.rounds.failed,
-            core.applier.slow,
-        )
-        if current == self._counted:
-            return
-        metrics = self.metrics
-        counters = (
-            metrics.leader_changes,
-            metrics.proposals_failed,
-            metrics.slow_reads,
-            metrics.reads_failed,
-            metrics.slow_apply,
-        )
-        for counter, now, before in zip(counters, current, self._counted, strict=True):
-            counter.inc(now - before)
-        self._counted = current
 
     def _update_peers(self) -> None:
         """Updates the peer connections to the current membership and the seed members.

@@ -177,7 +177,6 @@ class Node:
 
     @property
     def watches(self) -> WatchHub:
-        """The hub on which watch streams are opened."""
         return self.running.core.hub
 
     @property
@@ -187,7 +186,6 @@ class Node:
 
     @property
     def term(self) -> int:
-        """The Raft term."""
         return self.running.core.term
 
     @property
@@ -202,7 +200,6 @@ class Node:
 
     @property
     def is_learner(self) -> bool:
-        """Whether this member is a non-voting learner."""
         member = self.machine.members.get(self.member_id)
         return member is not None and member.is_learner
 
@@ -227,7 +224,6 @@ class Node:
 
     @property
     def revision(self) -> int:
-        """The current revision of the store."""
         return self.running.core.applier.machine.revision
 
     @property
@@ -237,7 +233,6 @@ class Node:
 
     @property
     def lease_count(self) -> int:
-        """The number of leases."""
         return len(self.machine.leases)
 
     @property
@@ -247,7 +242,6 @@ class Node:
 
     @property
     def apply_durations(self) -> FastHistogram:
-        """The histogram of batch apply durations."""
         return self.running.core.applier.durations
 
     @property
@@ -565,7 +559,6 @@ class Node:
         return await self._changes.remove(member_id)
 
     async def member_update(self, member_id: int, peer_urls: list[str]) -> list[Member]:
-        """Replaces a member's peer URLs."""
         return await self._changes.update(member_id, tuple(peer_urls))
 
     async def member_promote(self, member_id: int) -> list[Member]:
