@@ -31,7 +31,7 @@ exec "$3" -c "$4"
 _HEAD = """
 import os, subprocess, sys, time
 from pathlib import Path
-from kvstore.store.storage.errors import StoreCorrupt
+from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.store import TableSpec
@@ -107,7 +107,7 @@ send_to_disk()
 for attempt in store.check_written, lambda: store.copy_to(Path("copy")):
     try:
         attempt()
-    except StoreCorrupt as error:
+    except StoreCorruptError as error:
         print(error)
 """,
     )
@@ -128,7 +128,7 @@ for _ in range(2):
     try:
         opened().close()
         print("opened")
-    except StoreCorrupt as error:
+    except StoreCorruptError as error:
         print("refused")
 """,
     )

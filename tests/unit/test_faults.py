@@ -137,7 +137,7 @@ def test_exit_skips_cleanup() -> None:
     """As with kill -9, no buffer is flushed and no `finally` block runs."""
     code = (
         "import atexit\n"
-        "from kvstore import faults\n"
+        "from kvstore.base import faults\n"
         "atexit.register(print, 'said goodbye', flush=True)\n"
         "faults.arm(faults.parse('wal.after_sync=exit:3'))\n"
         "print('unflushed')\n"

@@ -20,8 +20,8 @@ import fcntl, os, signal, termios
 os.setsid()
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 signal.signal(signal.SIGINT, signal.SIG_DFL)  # as the commands have it
-from kvstore.cli.passwords import ask_new
-print("got", len(ask_new("al")))
+from kvstore.cli.passwords import prompt_new_password
+print("got", len(prompt_new_password("al")))
 """
 
 

@@ -68,7 +68,7 @@ def test_a_signal_waits_for_a_condition(platform: ModuleType) -> None:
 @BOTH
 def test_lock_acquisition_times_out(platform: ModuleType) -> None:
     lock = platform.Lock()
-    assert done(platform, lambda: platform.acquired(lock, 0.0))
+    assert done(platform, lambda: platform.acquire_within(lock, 0.0))
     if platform is threads:  # The threading lock is reentrant.
         found: list[bool] = []
         other = threading.Thread(target=lambda: found.append(threads.acquire_within(lock, 0.01)))
@@ -76,7 +76,7 @@ def test_lock_acquisition_times_out(platform: ModuleType) -> None:
         other.join()
         assert found == [False]
     else:
-        assert not done(platform, lambda: platform.acquired(lock, 0.01))
+        assert not done(platform, lambda: platform.acquire_within(lock, 0.01))
 
 
 def test_concurrent_work_is_abandoned_after_timeout() -> None:
