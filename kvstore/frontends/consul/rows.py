@@ -55,7 +55,7 @@ def service_row(entry: CatalogEntry, node: ConsulNode, datacenter: str) -> Row:
     node_fields = node_row(node, datacenter)
     return {
         "ID": node_fields["ID"],
-        "Node": node_fields["ConsulNode"],
+        "Node": node_fields["Node"],
         "Address": node_fields["Address"],
         "Datacenter": datacenter,
         "TaggedAddresses": node_fields["TaggedAddresses"],
