@@ -368,7 +368,7 @@ def _trusts_any_store() -> Patches:
 
 @_mutant("M32", "clients can exhaust all file descriptors", "edges")
 def _reserves_no_descriptors() -> Patches:
-    return [patch("tests.sim.hardware.kept_back", lambda limit: ReservedFiles(0, 0))]
+    return [patch("tests.sim.hardware.reserved_files", lambda limit: ReservedFiles(0, 0))]
 
 
 @_mutant("M33", "heartbeats queue behind client writes", "edges")

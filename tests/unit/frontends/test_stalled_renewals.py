@@ -67,7 +67,7 @@ async def repeat(renew):
 async def stall(stalled, leader, renewals, seconds=STALL_S):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
     core = stalled.running.core
-    core.yield_to_loop()
+    core.pause()
     put = rpc_pb2.PutRequest(key=b"unapplied").SerializeToString()
     leader.write(CommandKind.PUT, put, lambda *_: None, MEMBER)
     await asyncio.sleep(seconds)

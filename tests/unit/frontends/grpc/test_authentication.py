@@ -46,7 +46,7 @@ def _no(error: EtcdError | None) -> None:
 def outcomes(identities: Authenticator, source: Source) -> tuple[str, str]:
     """Returns the outcomes of a put and of an administrative call."""
     results = []
-    for operation in ("write", "administer"):
+    for operation in ("write", "require_admin"):
         permissions = identities.auth.permissions(identities.find(source))
         try:
             if permissions is not None:

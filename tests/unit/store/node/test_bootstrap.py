@@ -183,7 +183,7 @@ def kill_at(patch: pytest.MonkeyPatch, step: str) -> None:
     patch.setattr(MemberFiles, step, killed)
 
 
-FIRST_STEPS = ("begin", "open_store", "write_snapshot", "create_log", "_begun")
+FIRST_STEPS = ("begin_bootstrap", "open_store", "write_snapshot", "create_log", "_finish_bootstrap")
 
 
 @pytest.mark.parametrize("unsafe", [False, True])
@@ -223,7 +223,7 @@ async def test_interrupted_bootstrap_is_retried(
     await nodes.stop_all()
 
 
-@pytest.mark.parametrize("step", ["begin", "open_store", "create_log", "_begun"])
+@pytest.mark.parametrize("step", ["begin_bootstrap", "open_store", "create_log", "_finish_bootstrap"])
 @on_loop
 async def test_interrupted_join_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str

@@ -390,7 +390,7 @@ async def test_leader_warns_until_all_initial_members_have_started(
     await nodes.leader()
 
     def warned() -> list[str]:
-        return [record.getMessage() for record in caplog.records if "admission" in record.name]
+        return [record.getMessage() for record in caplog.records if "join_check" in record.name]
 
     await asyncio.sleep(50)
     warnings = warned()

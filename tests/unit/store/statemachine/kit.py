@@ -67,7 +67,7 @@ def _resolve(values: dict[str, int]) -> dict[Setting, int]:
 
 _TINY = _resolve(
     {
-        "live_counts.COUNT_STRETCH_KEYS": 2,
+        "live_counts.COUNT_SEGMENT_KEYS": 2,
         "live_counts.SLICE_COUNTED": 2,
         "mvcc.STALE_RUN": 1,
         "range_cache.RANGE_CACHE_KEYS": 1,
@@ -75,7 +75,7 @@ _TINY = _resolve(
         "ranges.SLICE_VALUES": 2,
         "txn.SLICE_OPERATIONS": 1,
         "txn.SLICE_VALUES": 1,
-        "draft.SLICE_DELETES": 1,
+        "write_txn.SLICE_DELETES": 1,
         "leases.SLICE_DELETES": 1,
         "batch.SLICE_BATCH": 1,
         "leases.SLICE_RECORDS": 1,

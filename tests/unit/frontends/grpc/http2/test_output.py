@@ -123,10 +123,11 @@ def test_fast_path_produces_same_output_as_send() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("send_window", 10), ("initial_window", 20), ("turn_left", 10), ("paused", True)],
+    [("send_window", 10), ("initial_window", 20), ("iteration_budget", 10), ("paused", True)],
 )
 def test_fast_path_requires_capacity(name: str, value: int) -> None:
     output, sender = started_sender()
+    assert hasattr(output, name)
     setattr(output, name, value)
     assert not sender.try_send(b"second")
     assert not output.out
