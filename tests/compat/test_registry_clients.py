@@ -55,6 +55,7 @@ def test_py_consul(members: Registries, tmp_path: Path) -> None:
     assert output.endswith("py-consul: all passed\n"), output
 
 
+@pytest.mark.nightly
 def test_py_eureka_client(members: Registries) -> None:
     command = [sys.executable, SOURCES / "use_py_eureka_client.py"]
     path = libraries("py_eureka_client", "py_eureka_client==0.13.3")

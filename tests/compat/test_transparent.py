@@ -259,6 +259,7 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TransparentSetup]:
             found.stop()
 
 
+@pytest.mark.nightly
 def test_clients_in_any_language_use_short_service_names(
     env: TransparentSetup, tmp_path: Path
 ) -> None:

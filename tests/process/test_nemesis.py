@@ -39,6 +39,7 @@ def test_kills(tmp_path: Path) -> None:
     assert total["kill"] >= 3
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 def test_partitions_a_pause_and_a_bad_link(tmp_path: Path) -> None:
     rounds = in_turn(PARTITIONS, 2)

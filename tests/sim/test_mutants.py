@@ -1,6 +1,6 @@
 """Mutation tests: the simulator must detect every injected bug.
 
-Each mutant has a known seed that detects it, which runs in the normal test suite. Changes to the
+Each mutant has a known seed that detects it, and a sample runs in the normal suite. Changes to the
 product or simulator alter the course of seeds, so if a known seed passes, one of the first few
 seeds must detect the bug instead. The slow test searches from the first seed and records how many
 it needs.
@@ -64,8 +64,8 @@ KNOWN: dict[str, int] = {
 }
 """For each mutant, a seed of its profile that detects it, usually within a second."""
 
-LATE = {"M1", "M3", "M12", "M16", "M17", "M21", "M25", "M28", "M40", "M42", "M43"}
-"""Mutants without a seed that detects them within a second. They run only nightly."""
+QUICK = {"M2", "M7", "M8", "M11", "M14", "M19", "M20", "M27", "M29", "M35", "M39", "M41"}
+"""The sample of mutants that runs on every change. The others run nightly."""
 
 NEARBY = 30
 """The number of seeds to try when a known seed passes: twice what the hardest mutant needs."""
@@ -122,14 +122,14 @@ def catch(numbers: Iterable[str]) -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(600)
 def test_known_bugs_are_still_caught() -> None:
-    catch(number for number in KNOWN if number not in LATE)
+    catch(sorted(QUICK))
 
 
 @pytest.mark.nightly
 @pytest.mark.sim
 @pytest.mark.timeout(600)
-def test_slow_to_detect_bugs_are_still_caught() -> None:
-    catch(LATE)
+def test_remaining_bugs_are_still_caught() -> None:
+    catch(sorted(KNOWN.keys() - QUICK))
 
 
 @pytest.mark.slow
