@@ -142,7 +142,7 @@ def test_a_certificate_serves_only_its_namespace(site: Site) -> None:
     until(lambda: presented(port, "other.test") == der(own), "the new certificate is served")
     until(lambda: "other/site:" not in site.lint(), "the warning is gone")
     (site.credentials / "other/site/tls.crt").write_text("garbage")
-    until(lambda: "tls.crt contains no valid PEM certificate" in site.lint(), "lint reports it")
+    until(lambda: "tls.crt: no PEM certificate found" in site.lint(), "lint reports it")
     assert presented(port, "other.test") == der(own)
 
 

@@ -240,7 +240,10 @@ async def test_instances_are_shared_with_other_apis(tmp_path: Path) -> None:
         assert entry is None, "it is STARTING"
         stored = registry.catalog.entry(InstanceName("default", "my-pay", "x"))
         assert stored is not None
-        assert (stored.known.ports, stored.known.reported) == ({"http": 9090}, Status.STARTING)
+        assert (stored.valid_instance.ports, stored.valid_instance.reported) == (
+            {"http": 9090},
+            Status.STARTING,
+        )
 
         shop = Instance("default", "shop", "shop-1", "10.0.0.9", {"main": 80}, ttl_s=30)
         await registry.register(shop)

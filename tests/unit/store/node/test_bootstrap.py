@@ -223,7 +223,9 @@ async def test_interrupted_bootstrap_is_retried(
     await nodes.stop_all()
 
 
-@pytest.mark.parametrize("step", ["begin_bootstrap", "open_store", "create_log", "_finish_bootstrap"])
+@pytest.mark.parametrize(
+    "step", ["begin_bootstrap", "open_store", "create_log", "_finish_bootstrap"]
+)
 @on_loop
 async def test_interrupted_join_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
