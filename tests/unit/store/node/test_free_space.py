@@ -252,14 +252,15 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         unblock = stall_disk(node)
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
-            await until(lambda: node.disk_problem)
+            await until(lambda: node.running.space.write_error)
+            assert node.disk_problem
             assert await put_error(node) == errors.DISK_STALLED
             assert await read(node, linearizable=True) == node.revision
             assert node.is_leader
         finally:
             unblock()
         assert await waiting == node.revision, "the in-flight write must complete"
-        await until(lambda: not node.disk_problem)
+        await until(lambda: not node.disk_problem and not node.running.space.write_error)
         assert await put_error(node) is None
 
 
