@@ -464,7 +464,7 @@ def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path
 STUBBORN = """
 import asyncio, logging, sys
 from tests.unit.server.single_member import NoNetwork
-from kvstore import daemon
+from kvstore.server import daemon
 from kvstore.store.node.node import Node
 from kvstore.server.config import build_config
 from kvstore.server.logging import start_logging
