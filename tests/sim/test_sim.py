@@ -140,7 +140,13 @@ def test_gray_failures_lose_no_data() -> None:
 
 @pytest.mark.sim
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("disaster", DISASTER_KINDS)
+@pytest.mark.parametrize(
+    "disaster",
+    [
+        kind if kind == "restore" else pytest.param(kind, marks=pytest.mark.slow)
+        for kind in DISASTER_KINDS
+    ],
+)
 def test_cluster_recovers_from_a_disaster(disaster: str) -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.disaster, params.rates = 2_500, 3, disaster, {}

@@ -33,6 +33,9 @@ class FakeConsul:
         self.error_response: tuple[int, str] | None = None
         self.delay_s = 0.0
         """Delay before each response."""
+        self.responding = asyncio.Event()
+        """Responses are held back while this is cleared."""
+        self.responding.set()
         self._change_event = asyncio.Event()
         self.url = ""
 
@@ -61,6 +64,7 @@ class FakeConsul:
         self.requests.append(request)
         self.bodies.append(await request.read())
         await asyncio.sleep(self.delay_s)
+        await self.responding.wait()
         if self.error_response is not None:
             return web.Response(status=self.error_response[0], text=self.error_response[1])
         if request.path in self.pages:

@@ -369,7 +369,7 @@ async def test_permissions_apply_to_remote_services() -> None:
 async def test_over_udp_and_tcp() -> None:
     async with fake_consul() as dc2:
         dc2.put("payment", dc2.instance("a"))
-        dc2.delay_s = 0.5
+        dc2.responding.clear()
         datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (dc2.url,)}))
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", others=["dc2"])
@@ -379,11 +379,14 @@ async def test_over_udp_and_tcp() -> None:
         slow = asyncio.gather(client.udp(THERE), client.tcp(THERE))
         assert await client.addresses(OURS) == {"10.0.1.6"}
         assert not slow.done(), "local queries must not wait for remote ones"
+        dc2.responding.set()
         for response in await slow:
             assert [each.address for each in response.answer[0]] == ["10.2.0.1"]
+        dc2.responding.clear()
         reader, writer = await asyncio.open_connection(client.host, client.port)
         for number in range(20):
-            requested = dns.message.make_query(f"s{number}.service.dc2.consul", "A").to_wire()
+            name = f"s{number}.service.dc2.consul"
+            requested = dns.message.make_query(name, "A", id=number).to_wire()
             writer.write(len(requested).to_bytes(2, "big") + requested)
         requested = dns.message.make_query(OURS, "A", id=4711).to_wire()
         writer.write(len(requested).to_bytes(2, "big") + requested)
@@ -392,6 +395,8 @@ async def test_over_udp_and_tcp() -> None:
             size = int.from_bytes(await reader.readexactly(2), "big")
             data = dns.message.from_wire(await reader.readexactly(size))
             codes.append((data.id == 4711, dns.rcode.to_text(data.rcode())))
+            if data.id == 4711:
+                dc2.responding.set()
         ours = codes.index((True, "NOERROR"))
         assert all(code == "SERVFAIL" for _, code in codes[:ours]), (
             "the local query must overtake the waiting ones"
