@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -67,12 +67,11 @@ class AliasFinder:
         current = current_name(name)
         if current != name:
             return _spec(name, _ModuleAlias(current)) if _exists(current) else None
-        if name not in NAMES:
-            return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
-            return _spec(name, _RemovedModule())
-        spec.loader = _LoaderWithAliases(spec.loader)  # type: ignore[assignment]
+            return _spec(name, _RemovedModule()) if name in NAMES else None
+        if name in NAMES or isinstance(spec.loader, ExtensionFileLoader):
+            spec.loader = _LoaderWithAliases(spec.loader)  # type: ignore[assignment]
         return spec
 
 
@@ -131,7 +130,14 @@ class _LoaderWithAliases:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _add_aliases(module)
+        if module.__name__ in NAMES:
+            _add_aliases(module)
+        if isinstance(self._loader, ExtensionFileLoader):
+            # Compiled modules import each other directly, without consulting any finder.
+            for name in NAMES:
+                loaded = sys.modules.get(name)
+                if loaded is not None and "__getattr__" not in vars(loaded):
+                    _add_aliases(loaded)
 
 
 def _add_aliases(module: ModuleType) -> None:
