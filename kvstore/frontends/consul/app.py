@@ -34,7 +34,13 @@ from kvstore.frontends.consul.lookups import ServiceReader
 from kvstore.frontends.consul.prepared_queries import QueryEndpoints
 from kvstore.frontends.consul.registration import Registrar
 from kvstore.frontends.consul.request import ConsulRequest
-from kvstore.frontends.consul.response import ConsulResult, error_response, respond, to_api_error
+from kvstore.frontends.consul.response import (
+    ConsulResult,
+    error_response,
+    offer_result,
+    respond,
+    to_api_error,
+)
 from kvstore.frontends.consul.session_checks import SessionChecks
 from kvstore.frontends.consul.sessions import SessionEndpoints
 from kvstore.frontends.consul.snapshot import SnapshotEndpoints
@@ -138,6 +144,7 @@ class Router(HttpApi):
         while True:
             try:
                 result = await handler(req)
+                offer_result(req, result, self._context.registry)
                 return await respond(req, result, has_leader=self._context.registry.has_leader)
             except WrongDatacenterError as redirect:
                 return await self._forwarder.forward_to_named(redirect, req)

@@ -17,6 +17,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
+from kvstore.frontends.http.fast_path import SharedWait
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.store.node.users import UserPermissions
 
@@ -58,7 +59,7 @@ class ConsulRequest:
         """The client's permissions; None means unrestricted. Refreshed after blocking."""
         self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
-        self.wait_s = self._wait()
+        self.wait_s = _with_jitter(self._wait())
         """Maximum time that a blocking query waits for a change."""
 
     @property
@@ -113,8 +114,13 @@ class ConsulRequest:
             seconds = parse_duration(text) if text else 0.0
         except BadValueError:
             raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
-        seconds = min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
-        return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
+        return min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
+
+    def blocking(self) -> SharedWait:
+        """Returns the context in which to wait for a change. Identical queries share the wait."""
+        return SharedWait(
+            self.request, partial(_with_jitter, self._wait()), shared=not self.has("consistent")
+        )
 
     # ---- body ----------------------------------------------------------------------------
 
@@ -136,6 +142,10 @@ class ConsulRequest:
         if not isinstance(value, dict):
             raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
         return value
+
+
+def _with_jitter(seconds: float) -> float:
+    return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
 
 
 def agent_of(req: ConsulRequest, context: ServerContext) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final
@@ -15,7 +15,9 @@ from kvstore.errors import INVALID_AUTH_TOKEN, USER_EMPTY, Code, EtcdError
 from kvstore.frontends.consul import limits
 from kvstore.frontends.consul.request import ConsulRequest
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
+from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.http.headers import accepts_gzip
+from kvstore.registry.service import RegistryService
 
 __all__ = (
     "DENIED",
@@ -26,6 +28,7 @@ __all__ = (
     "json_body",
     "json_text",
     "to_api_error",
+    "offer_result",
     "respond",
     "error_response",
 )
@@ -74,6 +77,9 @@ class ConsulResult:
     body: bytes | SharedBody | None = None
     content_type: str = "application/json"
     headers: Mapping[str, str] = field(default_factory=lambda: NO_HEADERS)
+    is_current: Callable[[], bool] | None = None
+    """Returns whether the handler would still return this body and index without waiting. If it
+    is set, the HTTP fast path answers identical requests."""
 
 
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
@@ -88,6 +94,14 @@ class _Response(web.Response):
         await super().write_eof(data)
         self.headers.clear()
         self.body = None
+
+
+def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
+    """Offers the response to the HTTP fast path, unless an identical request would have to wait."""
+    is_current, has_leader = result.is_current, registry.has_leader
+    would_block = req.index and (result.index or 0) <= req.index
+    if is_current is not None and not would_block and not req.has("consistent"):
+        offer(req.request, lambda: registry.has_leader == has_leader and is_current())
 
 
 async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool) -> web.Response:

@@ -21,6 +21,7 @@ from kvstore.frontends.grpc.auditing import actor_of
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.cross_origin import READ_METHODS
+from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.server import PORT
 from kvstore.registry.authorization import PRINCIPAL
 
@@ -52,6 +53,8 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
             raise
         finally:
             event.finished = True
+            if (event.kind is not None or event.recorded) and (exchange := exchange_of(request)):
+                exchange.is_current = None  # the fast path would not record the next one
             if not event.recorded:
                 _record(log, event, status, auth_enabled=authenticator.auth.enabled)
         return response

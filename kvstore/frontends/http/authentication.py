@@ -13,19 +13,21 @@ import binascii
 import secrets
 from collections import OrderedDict
 from collections.abc import Mapping
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 from aiohttp import web
 
 from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, EtcdError, detach
-from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.security.settings import certificate_user
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.node.users import AuthState, Principal, UserPermissions
 
 __all__ = (
     "HttpAuthenticator",
@@ -59,12 +61,35 @@ class HttpAuthenticator:
         Returns its permissions, like `permissions`. Raises INVALID_AUTH_TOKEN for an invalid token,
         or UNAVAILABLE if this member cannot verify it.
         """
-        principal = await self._authenticator.wait(self.caller(request, token))
+        caller = self.caller(request, token)
+        if (exchange := exchange_of(request)) is not None:
+            exchange.is_authorized = None
+        principal = await self._authenticator.wait(caller)
         if (
             principal is not PRINCIPAL.get()
         ):  # a modified context costs about 500 bytes per waiting request
             PRINCIPAL.set(principal)
-        return self.permissions()
+        permissions = self.permissions()
+        if exchange is not None:
+            auth = self._authenticator.auth
+            exchange.is_authorized = partial(self._is_unchanged, caller, principal, auth)
+        return permissions
+
+    def _is_unchanged(
+        self, caller: CallerInfo, principal: Principal | None, auth: AuthState
+    ) -> bool:
+        """Authenticates a caller again. Returns whether it is still the same principal, and no
+        user, role or token has changed."""
+        if self._authenticator.auth is not auth:
+            return False
+        try:
+            found = self._authenticator.find(caller)
+        except EtcdError as error:
+            detach(error)
+            return False
+        except LoginNotAppliedError:
+            return False
+        return (found and found.packed) == (principal and principal.packed)
 
     def require_user(self) -> None:
         """Raises if authentication is enabled and the client is not authenticated."""

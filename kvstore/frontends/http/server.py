@@ -7,13 +7,15 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
 from kvstore.base.listeners import ConnectionListener
-from kvstore.frontends.http.websocket_limits import limited_protocol_factory
+from kvstore.frontends.http.connection import FastPath, HttpConnection
+from kvstore.frontends.http.fast_path import TracingMiddleware
 
 __all__ = ("PORT", "HttpServer")
 
@@ -53,6 +55,10 @@ class HttpServer:
         application's own."""
         app.middlewares[:0] = middlewares
         app[PORT] = self._port = port
+        self.fast_path = FastPath(
+            next((each.sample for each in middlewares if isinstance(each, TracingMiddleware)), None)
+        )
+        app.on_response_prepare.append(self.fast_path.record)
         self._runner = web.AppRunner(
             app,
             shutdown_timeout=STOP_GRACE_S,
@@ -66,8 +72,11 @@ class HttpServer:
         await self._runner.setup()
         server = self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
-        self._factory = limited_protocol_factory(
+        self._factory = partial(
+            HttpConnection,
+            self.fast_path,
             server,
+            loop=asyncio.get_running_loop(),
             access_log=None,
             logger=_LOG,
             keepalive_timeout=IDLE_S,
@@ -92,4 +101,5 @@ class HttpServer:
         """Closes the listeners and waits up to one second for in-flight requests."""
         for listener in self._listeners:
             listener.close()
+        self.fast_path.close()
         await self._runner.cleanup()

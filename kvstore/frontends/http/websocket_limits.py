@@ -16,7 +16,7 @@ from aiohttp import web
 from kvstore.base.request_budget import READ_TIMEOUT_S, BufferReservation, read_timeout_s
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("WebSocketLimiter", "limited_protocol_factory")
+__all__ = ("LimitedRequestHandler", "WebSocketLimiter", "limited_protocol_factory")
 
 _MESSAGE_TIMEOUT: Final = EtcdError(
     Code.DEADLINE_EXCEEDED, f"message not received within {READ_TIMEOUT_S:g} s"
@@ -132,7 +132,7 @@ class WebSocketLimiter:
         self._transport.close()
 
 
-class _LimitedRequestHandler(web.RequestHandler):
+class LimitedRequestHandler(web.RequestHandler):
     """An aiohttp request handler that wraps the reader when a connection is upgraded to a
     WebSocket."""
 
@@ -147,6 +147,6 @@ class _LimitedRequestHandler(web.RequestHandler):
 def limited_protocol_factory(server: web.Server, **options: Any) -> Callable[[], asyncio.Protocol]:
     """Returns a protocol factory for `server` that enforces the WebSocket message limits.
 
-    `options` are passed to `aiohttp.web.RequestHandler`.
+    The protocol has no fast path. `options` are passed to `aiohttp.web.RequestHandler`.
     """
-    return partial(_LimitedRequestHandler, server, loop=asyncio.get_running_loop(), **options)
+    return partial(LimitedRequestHandler, server, loop=asyncio.get_running_loop(), **options)

@@ -10,7 +10,8 @@ from typing import Final
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
-from kvstore.server.tracing.requests import Sampler
+from kvstore.frontends.http.fast_path import TracingMiddleware, exchange_of
+from kvstore.server.tracing.requests import RequestTrace, Sampler
 from kvstore.store.node.stages import TraceScope
 
 __all__ = ("tracing_middleware",)
@@ -25,13 +26,15 @@ _ROUTE: Final = re.compile(
 def tracing_middleware(sampler: Sampler) -> Middleware:
     """Returns a middleware that traces sampled requests, except probes and scrapes."""
 
-    @web.middleware
     async def trace_request(request: web.Request, handler: Handler) -> web.StreamResponse:
         # Clients of etcd's JSON API send gRPC metadata as headers with a prefix.
         prefix = "grpc-metadata-" if "grpc-metadata-traceparent" in request.headers else ""
         is_probe = request.path.startswith(_PROBES)
-        trace = None if is_probe else sampler.sample(request.headers, prefix)
-        if trace is None:
+        if (exchange := exchange_of(request)) is not None:
+            trace = exchange.trace  # the fast path has made the sampling decision
+        else:
+            trace = None if is_probe else sampler.sample(request.headers, prefix)
+        if is_probe or not isinstance(trace, RequestTrace):
             return await handler(request)
         status: int = HTTPStatus.INTERNAL_SERVER_ERROR
         try:
@@ -56,4 +59,4 @@ def tracing_middleware(sampler: Sampler) -> Middleware:
                 attributes["http.response.status_code"] = int(status)
             trace.finish(name, attributes, failed=status >= HTTPStatus.INTERNAL_SERVER_ERROR)
 
-    return trace_request
+    return TracingMiddleware(trace_request, sampler.sample)

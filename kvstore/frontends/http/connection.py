@@ -1,0 +1,239 @@
+"""An HTTP connection that serves repeated requests itself and passes all others to aiohttp.
+
+A request is served here only if it arrives in one piece while aiohttp has no unanswered request, so
+responses stay in order. All other bytes go to aiohttp unchanged and without delay; they are only
+scanned for the end of each request. After any request that `HeadParser` finds unusual, aiohttp gets
+the rest of the connection unscanned, so the two parsers cannot disagree about a boundary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from aiohttp import web
+
+from kvstore.frontends.http import fast_path_limits as limits
+from kvstore.frontends.http.fast_path import Exchange, Sample, exchange_of
+from kvstore.frontends.http.replays import Replay, ReplayCache, is_replayable
+from kvstore.frontends.http.request_head import HEAD_END, HeadParser, RequestHead
+from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGroup
+from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
+from kvstore.security.settings import certificate_user
+
+__all__ = ("FastPath", "HttpConnection")
+
+
+class FastPath:
+    """The state that the connections of one server share."""
+
+    def __init__(self, sample: Sample | None = None) -> None:
+        """`sample` selects the requests to trace."""
+        self.sample = sample
+        self.parser = HeadParser()
+        self.replays = ReplayCache()
+        self.waits = SharedWaits()
+        self.closed = False
+        self.served = 0
+        """The number of responses sent without aiohttp."""
+
+    async def record(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Records an offered response. Must be the last `on_response_prepare` hook."""
+        exchange = exchange_of(request)
+        if exchange is None or self.closed:
+            return
+        replay = None
+        if exchange.is_current and exchange.is_authorized and is_replayable(response):
+            assert isinstance(response, web.Response)
+            replay = Replay(response, exchange.is_authorized, exchange.is_current)
+            if not exchange.waited:
+                self.replays.put(exchange.key, replay)
+        group, exchange.group = exchange.group, None
+        if group is not None:
+            group.finish(replay)
+
+    def close(self) -> None:
+        """Passes all parked and future requests to aiohttp."""
+        self.closed = True
+        self.replays.clear()
+        self.waits.close()
+
+
+class HttpConnection(LimitedRequestHandler):
+    """aiohttp's protocol for one connection, with the fast path in front of it."""
+
+    __slots__ = (
+        "_body_left",
+        "_fast",
+        "_parked",
+        "_partial_head",
+        "_scanning",
+        "_secure",
+        "_unanswered",
+        "_user",
+        "exchange",
+    )
+
+    def __init__(self, fast: FastPath, manager: web.Server, **options: Any) -> None:
+        super().__init__(manager, **options)
+        self._fast = fast
+        self._secure = False
+        self._user: str | None = None
+        self._scanning = True
+        """Whether request boundaries are known. Once false, it stays false."""
+        self._partial_head = b""
+        self._body_left = 0
+        self._unanswered = 0
+        """Requests whose head aiohttp has received and whose response it has not finished."""
+        self._parked: ParkedQuery | None = None
+        self.exchange: Exchange | None = None
+        """Belongs to the oldest unanswered request."""
+
+    # ---- events --------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._secure = transport.get_extra_info("sslcontext") is not None
+        self._user = certificate_user(transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._scanning = False
+        if self._parked is not None:
+            self._unpark(self._parked)
+        self._end_exchange()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._scanning or not data:  # aiohttp passes no data to resume its parser
+            super().data_received(data)
+            return
+        if self._parked is not None:
+            self.hand_over(self._parked, None)
+        start = 0
+        for _ in range(limits.PIPELINED_MAX):
+            if self._unanswered or self._body_left or self._partial_head:
+                break
+            end = data.find(HEAD_END, start, start + limits.HEAD_BYTES_MAX) + len(HEAD_END)
+            if end < len(HEAD_END):
+                break
+            request = data[start:end]
+            head = self._fast.parser.parse(request)
+            if head is None:
+                break
+            if not head.key:
+                self._unanswered, self._body_left = 1, head.body_bytes
+                self._scan(data, end)
+                super().data_received(data[start:])
+                return
+            self._serve(request, head, may_park=end == len(data))
+            if end == len(data):
+                return
+            start = end
+        self._scan(data, start)
+        super().data_received(data[start:])
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        resp, reset = await super().finish_response(request, resp, start_time)
+        self._end_exchange()
+        self._unanswered -= 1
+        if reset or not resp.keep_alive or self._unanswered < 0:
+            self._scanning = False
+        return resp, reset
+
+    def _process_keepalive(self) -> None:
+        if self._parked is not None:
+            self._restart_idle_timeout()
+        super()._process_keepalive()
+
+    # ---- requests ------------------------------------------------------------------------
+
+    def _serve(self, data: bytes, head: RequestHead, *, may_park: bool) -> None:
+        """Answers, parks or forwards a GET request, while aiohttp has no unanswered request."""
+        fast = self._fast
+        if fast.sample is not None and (trace := fast.sample(head.trace_context)) is not None:
+            self._forward(data, head).trace = trace
+            return
+        key = (head.key, self._secure, self._user)
+        replay = fast.replays.find(key)
+        if replay is not None and self._write(replay):
+            return
+        if replay is not None or not (head.may_block and may_park) or fast.closed:
+            self._forward(data, head)
+        elif (group := fast.waits.groups.get(key)) is None:
+            self._forward(data, head).group = fast.waits.open(key)
+        elif group.admits():
+            self._parked = ParkedQuery(self, data, head)
+            group.park(self._parked)
+        else:
+            self._forward(data, head)
+
+    def _write(self, replay: Replay) -> bool:
+        """Sends a response, unless the connection is closing or the client is not reading."""
+        transport = self.transport
+        if transport is None or self._paused or self._close or transport.is_closing():
+            return False
+        replay.write_to(transport)
+        self._fast.served += 1
+        self._restart_idle_timeout()
+        return True
+
+    def _forward(self, data: bytes, head: RequestHead) -> Exchange:
+        """Passes a GET request to aiohttp, whose handler starts in a later loop iteration."""
+        exchange = self.exchange = Exchange((head.key, self._secure, self._user))
+        self._unanswered = 1
+        super().data_received(data)
+        return exchange
+
+    def _scan(self, data: bytes, start: int) -> None:
+        """Counts the requests in the bytes from `start` on, which go to aiohttp."""
+        if self._partial_head:
+            data, start, self._partial_head = self._partial_head + data[start:], 0, b""
+        while start + self._body_left < len(data):
+            start += self._body_left
+            self._body_left = 0
+            end = data.find(HEAD_END, start, start + limits.HEAD_BYTES_MAX) + len(HEAD_END)
+            if end < len(HEAD_END) and len(data) - start < limits.HEAD_BYTES_MAX:
+                self._partial_head = data[start:]
+                return
+            head = None if end < len(HEAD_END) else self._fast.parser.parse(data[start:end])
+            if head is None or self._unanswered >= 2 * limits.PIPELINED_MAX:
+                self._scanning = False
+                return
+            self._unanswered += 1
+            start, self._body_left = end, head.body_bytes
+        self._body_left -= len(data) - start
+
+    def _end_exchange(self) -> None:
+        exchange, self.exchange = self.exchange, None
+        if exchange is not None and (group := exchange.group) is not None:
+            exchange.group = None
+            group.carrier_lost()
+
+    def _restart_idle_timeout(self) -> None:
+        self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
+
+    # ---- parked queries ------------------------------------------------------------------
+
+    def resume(self, query: ParkedQuery, replay: Replay | None) -> None:
+        """Serves a query that has left its group, with the carrier's response if there is one."""
+        if query is not self._parked:
+            return
+        if replay is None:
+            replay = self._fast.replays.find((query.head.key, self._secure, self._user))
+        # The carrier's response was built after the query arrived, so it need not be current.
+        if replay is not None and replay.is_authorized() and self._write(replay):
+            self._unpark(query)
+        else:
+            self.hand_over(query, None)
+
+    def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
+        """Passes a parked query to aiohttp, optionally as the carrier of a group."""
+        self._unpark(query)
+        exchange = self._forward(query.data, query.head)
+        exchange.deadline, exchange.group = query.deadline, group
+
+    def _unpark(self, query: ParkedQuery) -> None:
+        self._parked = None
+        query.leave()

@@ -1,0 +1,125 @@
+"""Responses that aiohttp has sent and that the fast path may send again."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from email.utils import formatdate
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, TypeAlias
+
+from aiohttp import web
+
+from kvstore.frontends.http import fast_path_limits as limits
+
+__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable")
+
+Check: TypeAlias = Callable[[], bool]
+ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
+"""The request's key, whether the connection uses TLS, and the user in its client certificate."""
+
+_NOT_REPLAYABLE: Final = ("Connection", "Set-Cookie", "Transfer-Encoding")
+
+
+def is_replayable(response: web.StreamResponse) -> bool:
+    """Returns whether a prepared response is a plain 200 whose body is in memory."""
+    if response.status != HTTPStatus.OK or not isinstance(response, web.Response):
+        return False
+    headers = response.headers
+    return (
+        isinstance(response.body, bytes)
+        and not response.compression
+        and not any(name in headers for name in _NOT_REPLAYABLE)
+        and all(value.isprintable() for value in headers.values())
+    )
+
+
+@lru_cache(maxsize=1)
+def _date_line(second: int) -> bytes:
+    """Returns the Date header and the empty line that ends the headers."""
+    return f"Date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
+
+
+class Replay:
+    """A recorded response, and the conditions under which it may be sent again."""
+
+    __slots__ = ("_body", "_head", "is_authorized", "is_current", "size", "used")
+
+    def __init__(self, response: web.Response, is_authorized: Check, is_current: Check) -> None:
+        """`response` must satisfy `is_replayable`."""
+        assert isinstance(response.body, bytes)
+        lines = [f"{name}: {text}\r\n" for name, text in response.headers.items() if name != "Date"]
+        self._head = f"HTTP/1.1 200 {response.reason}\r\n{''.join(lines)}".encode()
+        self._body = response.body
+        self.is_authorized = is_authorized
+        self.is_current = is_current
+        self.size = len(self._head) + len(self._body) + limits.REPLAY_OVERHEAD_BYTES
+        self.used = True
+        """Whether it has been used since the last sweep."""
+
+    def write_to(self, transport: asyncio.WriteTransport) -> None:
+        """Sends the response with the current date."""
+        self.used = True
+        date = _date_line(int(time.time()))
+        if len(self._body) <= limits.JOINED_BYTES_MAX:
+            transport.write(b"".join((self._head, date, self._body)))
+        else:
+            transport.write(self._head + date)
+            transport.write(self._body)
+
+
+class ReplayCache:
+    """One server's recorded responses, bounded in total size."""
+
+    def __init__(self) -> None:
+        self._replays: OrderedDict[ReplayKey, Replay] = OrderedDict()
+        self._sweeper: asyncio.TimerHandle | None = None
+        self.size = 0
+        """The total size in bytes."""
+
+    def find(self, key: ReplayKey) -> Replay | None:
+        """Returns the response for a request if the client is authorized and it is up to date."""
+        replay = self._replays.get(key)
+        if replay is None or (replay.is_current() and replay.is_authorized()):
+            return replay
+        self._remove(key)
+        return None
+
+    def put(self, key: ReplayKey, replay: Replay) -> None:
+        """Stores a response, evicting the oldest ones if necessary."""
+        self._remove(key)
+        if replay.size > limits.REPLAY_BYTES_MAX:
+            return
+        self._replays[key] = replay
+        self.size += replay.size
+        while self.size > limits.REPLAYS_BYTES_MAX:
+            self._remove(next(iter(self._replays)))
+        self._schedule_sweep()
+
+    def clear(self) -> None:
+        """Drops all responses."""
+        self._replays.clear()
+        self.size = 0
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            self._sweeper = None
+
+    def _remove(self, key: ReplayKey) -> None:
+        replay = self._replays.pop(key, None)
+        if replay is not None:
+            self.size -= replay.size
+
+    def _schedule_sweep(self) -> None:
+        if self._sweeper is None and self._replays:
+            self._sweeper = asyncio.get_running_loop().call_later(limits.SWEEP_S, self._sweep)
+
+    def _sweep(self) -> None:
+        self._sweeper = None
+        for key in [key for key, replay in self._replays.items() if not replay.used]:
+            self._remove(key)
+        for replay in self._replays.values():
+            replay.used = False
+        self._schedule_sweep()

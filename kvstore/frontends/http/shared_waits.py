@@ -1,0 +1,183 @@
+"""Lets identical blocking queries share one handler.
+
+The first query goes to aiohttp and blocks in its handler, as the *carrier* of a group. Identical
+queries are *parked* in that group, without a task, and get the bytes of the carrier's response. If
+the carrier times out or disconnects, a parked query takes its place. A parked query that times out
+goes to aiohttp, with no time left to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+
+from kvstore.frontends.http import fast_path_limits as limits
+from kvstore.frontends.http.replays import Check, Replay, ReplayKey
+from kvstore.frontends.http.request_head import RequestHead
+from kvstore.frontends.http.time_slicing import TimeSlice
+
+__all__ = ("ParkedQuery", "SharedWaits", "WaitGroup")
+
+
+class _Connection(Protocol):
+    def resume(self, query: ParkedQuery, replay: Replay | None) -> None:
+        """Serves a query that has left its group, with the carrier's response if there is one."""
+
+    def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
+        """Passes a query to aiohttp, optionally as the carrier of a group."""
+
+
+class ParkedQuery:
+    """A request that has been received completely and has not been passed to aiohttp."""
+
+    __slots__ = ("connection", "data", "deadline", "group", "head", "timer")
+
+    def __init__(self, connection: _Connection, data: bytes, head: RequestHead) -> None:
+        self.connection = connection
+        self.data = data
+        self.head = head
+        self.group: WaitGroup | None = None
+        self.deadline: float | None = None
+        self.timer: asyncio.TimerHandle | None = None
+
+    def leave(self) -> None:
+        """Leaves the group. Idempotent."""
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
+        if self.group is not None:
+            self.group.parked.pop(self, None)
+            self.group = None
+
+    def start_timer(self, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        self.deadline = loop.time() + seconds
+        self.timer = loop.call_later(seconds, self.connection.resume, self, None)
+
+
+class WaitGroup:
+    """The queries that are parked behind one carrier."""
+
+    def __init__(self, waits: SharedWaits, key: ReplayKey) -> None:
+        self._waits = waits
+        self.key = key
+        self.parked: dict[ParkedQuery, None] = {}
+        self._is_authorized: Check | None = None
+        self._draw_timeout: Callable[[], float] | None = None
+        """Set once the current carrier has announced its wait."""
+        self._woken = False
+        self._ended = False
+        self._countdown: asyncio.Handle | None = None
+
+    def admits(self) -> bool:
+        """Returns whether a query may join.
+
+        It must join before the carrier reads the data, so that the response is not older than it.
+        """
+        return not self._woken and (self._is_authorized is None or self._is_authorized())
+
+    def park(self, query: ParkedQuery) -> None:
+        query.group = self
+        self.parked[query] = None
+        if self._draw_timeout is not None:
+            query.start_timer(self._draw_timeout())
+
+    def await_announcement(self, iterations: int = limits.ANNOUNCE_ITERATIONS) -> None:
+        """Dissolves the group unless the carrier's handler soon announces a shared wait."""
+        if iterations:
+            loop = asyncio.get_running_loop()
+            self._countdown = loop.call_soon(self.await_announcement, iterations - 1)
+        else:
+            self.dissolve()
+
+    def announce(self, draw_timeout: Callable[[], float], is_authorized: Check) -> None:
+        """Records that the carrier is about to block."""
+        self._stop_countdown()
+        self._draw_timeout, self._is_authorized = draw_timeout, is_authorized
+        for query in self.parked:
+            if query.timer is None:
+                query.start_timer(draw_timeout())
+
+    def wake(self) -> None:
+        """Records that the carrier has stopped waiting."""
+        self._woken = True
+
+    def finish(self, replay: Replay | None) -> None:
+        """Ends the carrier's turn. `replay` is its response, if that can be shared."""
+        if self._ended:
+            return
+        if not self._woken or not self.parked:
+            self.dissolve()
+        elif replay is not None:
+            self.dissolve(replay)
+        else:
+            self._replace_carrier()
+
+    def carrier_lost(self) -> None:
+        """Ends the turn of a carrier that has disconnected."""
+        self.wake()
+        self.finish(None)
+
+    def dissolve(self, replay: Replay | None = None) -> None:
+        """Releases all queries. Without `replay`, each is served like a new request."""
+        if not self._ended:
+            self._ended = True
+            self._stop_countdown()
+            self._waits.release(self, replay)
+
+    def _replace_carrier(self) -> None:
+        query = next(reversed(self.parked))  # the newest has the most time left
+        self._stop_countdown()
+        self._woken, self._draw_timeout, self._is_authorized = False, None, None
+        self.await_announcement()
+        query.connection.hand_over(query, self)
+
+    def _stop_countdown(self) -> None:
+        if self._countdown is not None:
+            self._countdown.cancel()
+            self._countdown = None
+
+
+class SharedWaits:
+    """One server's groups of blocking queries."""
+
+    def __init__(self) -> None:
+        self.groups: dict[ReplayKey, WaitGroup] = {}
+        self._released: deque[tuple[ParkedQuery, Replay | None]] = deque()
+        self._resuming: asyncio.Handle | None = None
+
+    def open(self, key: ReplayKey) -> WaitGroup:
+        """Creates a group for a carrier that is being passed to aiohttp."""
+        group = self.groups[key] = WaitGroup(self, key)
+        group.await_announcement()
+        return group
+
+    def release(self, group: WaitGroup, replay: Replay | None) -> None:
+        """Removes a group, and schedules its queries to be resumed."""
+        del self.groups[group.key]
+        self._released.extend((query, replay) for query in group.parked)
+        if self._released and self._resuming is None:
+            self._resuming = asyncio.get_running_loop().call_soon(self._resume_some)
+
+    def close(self) -> None:
+        """Resumes all queries immediately."""
+        for group in list(self.groups.values()):
+            group.dissolve()
+        while self._released:
+            self._resume_next()
+
+    def _resume_some(self) -> None:
+        self._resuming = None
+        time_slice = TimeSlice()
+        try:
+            while self._released and not time_slice.expired:
+                self._resume_next()
+        finally:
+            if self._released and self._resuming is None:
+                self._resuming = asyncio.get_running_loop().call_soon(self._resume_some)
+
+    def _resume_next(self) -> None:
+        query, replay = self._released.popleft()
+        query.connection.resume(query, replay)
