@@ -17,13 +17,22 @@ from typing import Any
 from benchmarks.sides import Kind
 from tests.support.builds import ROOT, chosen
 
-__all__ = ("describe",)
+__all__ = ("describe", "describe_machine")
 
 _PACKAGES = ("uvloop", "hpack", "lmdb", "msgpack", "grpcio", "protobuf")
 
 
 def describe(kinds: tuple[Kind, Kind], directory: Path) -> dict[str, Any]:
     """Returns the details needed to interpret or reproduce the results."""
+    return {
+        **describe_machine(directory),
+        "build": chosen(),
+        "versions": {kind.name: kind.version() for kind in kinds},
+    }
+
+
+def describe_machine(directory: Path) -> dict[str, Any]:
+    """Returns the hardware, the Python and the commit. `directory` is on the servers' disk."""
     cpu = [
         line.split(":", 1)[1].strip()
         for line in Path("/proc/cpuinfo").read_text().splitlines()
@@ -43,10 +52,8 @@ def describe(kinds: tuple[Kind, Kind], directory: Path) -> dict[str, Any]:
         "load_before": os.getloadavg()[0],
         "fdatasync_ms": _fdatasync_ms(directory),
         "python": f"{platform.python_version()} ({_build()})",
-        "build": chosen(),
         "packages": {name: _version(name) for name in _PACKAGES},
         "commit": commit,
-        "versions": {kind.name: kind.version() for kind in kinds},
     }
 
 

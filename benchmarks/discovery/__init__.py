@@ -1,0 +1,1 @@
+"""Compares service discovery with Consul and CoreDNS, using wrk and dnsperf."""

@@ -1,0 +1,135 @@
+"""Compares three kvstore members with three Consul servers and with CoreDNS, using wrk and dnsperf.
+
+Peers and tools that are not installed are skipped. A full run takes about seven minutes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.comparison.processes import Program
+from benchmarks.comparison.results import Result, Run
+from benchmarks.comparison.session import Session, main
+from benchmarks.discovery import contenders, loads
+from benchmarks.discovery.background import CHANGES_PER_S
+from benchmarks.discovery.contenders import CONSUL, COREDNS, Contender
+from benchmarks.discovery.tools import DNSPERF, WRK
+from benchmarks.discovery.wake_up import QUERIES, wake_up
+from benchmarks.sides import Kind, StoreError, kinds, version_of
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    name: str
+    title: str
+    tool: Program | None
+    peers: tuple[str, ...]
+    churn: bool = False
+
+    @property
+    def services(self) -> int:
+        return 2000 if self.churn else 200
+
+
+_HTTP_PEERS = ("consul", "consul-cached")
+_DNS_PEERS = (*_HTTP_PEERS, "coredns")
+_CHURN = f"2,000 services, {CHANGES_PER_S} changes/s"
+ROWS = (
+    Row("health", "Health lookups", WRK, _HTTP_PEERS),
+    Row("dns", "DNS A and SRV", DNSPERF, _DNS_PEERS),
+    Row("wake", f"A deregistration reaches {QUERIES} blocking queries", None, ("consul",)),
+    # The last row on its clusters, because it adds instances.
+    Row("register", "Registrations", WRK, ("consul",)),
+    Row("health-churn", f"Health lookups, {_CHURN}", WRK, _HTTP_PEERS, churn=True),
+    Row("dns-churn", f"DNS A and SRV, {_CHURN}", DNSPERF, _DNS_PEERS, churn=True),
+)
+
+
+def _run_once(row: Row, contender: Contender, scratch: Path, seconds: int) -> Run:
+    if row.name == "wake":
+        return wake_up(contender)
+    if row.name == "register":
+        return loads.registrations(contender, scratch, seconds)
+    lookups = loads.dns_lookups if row.tool is DNSPERF else loads.health_lookups
+    return lookups(contender, scratch, seconds, churn=row.churn)
+
+
+def _installed(session: Session, program: Program, what: str) -> bool:
+    """Records the program's version, or prints that `what` is skipped."""
+    if program.find() is None:
+        print(f"skipping {what}: {program.missing()}")
+        return False
+    session.document.versions[program.name] = ".".join(map(str, version_of(program.banner())))
+    return True
+
+
+def _etcd_for_coredns(session: Session) -> Kind | None:
+    if not _installed(session, COREDNS, "the comparison with CoreDNS"):
+        return None
+    try:
+        _, etcd = kinds()
+    except StoreError as error:
+        print(f"skipping the comparison with CoreDNS: {error}")
+        return None
+    session.document.versions["etcd"] = ".".join(map(str, version_of(etcd.version())))
+    return etcd
+
+
+def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind | None) -> None:
+    """Starts and loads new clusters, and measures rows that have the same number of services."""
+    services = rows[0].services
+    with session.scratch() as scratch, contextlib.ExitStack() as stack:
+        clusters = [
+            contenders.kvstore(build, session.members(build, scratch), services)
+            for build in session.builds
+        ]
+        if consul:
+            clusters.append(contenders.consul(scratch, services))
+        if etcd is not None and any("coredns" in row.peers for row in rows):
+            clusters.append(contenders.coredns(scratch, services, etcd))
+        running: list[Contender] = []
+        for cluster in clusters:
+            running += stack.enter_context(cluster)
+        for each in running[: len(session.builds)]:
+            leader, follower, _ = each.pids
+            print(
+                f"{each.name}: {services:,} services; writes and blocking queries go to process "
+                f"{leader}, lookups to {follower}",
+                flush=True,
+            )
+        for row in rows:
+            result = Result(row.name, row.title, row.tool.name if row.tool else "")
+            result.unit = "/s" if row.tool else "ms"
+            runs = {
+                each.name: functools.partial(_run_once, row, each, scratch, session.seconds)
+                for each in running
+                if each.name in (*session.builds, *row.peers)
+            }
+            session.measure(result, runs, list({pid for each in running for pid in each.pids}))
+
+
+def run(session: Session) -> None:
+    rows = [
+        row
+        for row in ROWS
+        if row.name in session.rows
+        and (row.tool is None or _installed(session, row.tool, f"the row {row.name}"))
+    ]
+    consul, etcd = False, None
+    if not session.alone:
+        consul = _installed(session, CONSUL, "the comparison with Consul")
+        if any("coredns" in row.peers for row in rows):
+            etcd = _etcd_for_coredns(session)
+        rows = [row for row in rows if consul or (etcd and "coredns" in row.peers)]
+    for churn in (False, True):
+        if some := [row for row in rows if row.churn == churn]:
+            _measure(session, some, consul=consul, etcd=etcd)
+
+
+if __name__ == "__main__":
+    sys.exit(main("discovery", __doc__, [row.name for row in ROWS], 3, run))

@@ -1,0 +1,221 @@
+"""Starts kvstore, Consul and CoreDNS on loopback, and loads the same services into each."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import dns.exception
+import dns.message
+import dns.query
+import dns.rdatatype
+
+from benchmarks.comparison.processes import InvalidRunError, Program
+from benchmarks.comparison.session import pids_of
+from benchmarks.discovery.catalog import Catalog, EtcdCatalog, call, name_of
+from benchmarks.sides import Kind, Side
+from tests.support.servers import Cluster, free_ports, make_cluster
+
+__all__ = ("CONSUL", "COREDNS", "Contender", "consul", "coredns", "eventually", "kvstore")
+
+CONSUL = Program("consul", "KVSTORE_CONSUL", "install it from developer.hashicorp.com", "version")
+COREDNS = Program("coredns", "KVSTORE_COREDNS", "install it from coredns.io", "-version")
+
+_COREFILE = """\
+consul:{port} {{
+    bind 127.0.0.1
+    cache 30 {{
+        success 65536
+    }}
+    etcd {{
+        endpoint http://127.0.0.1:{etcd}
+    }}
+}}
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    """A running cluster and the way in which it is queried."""
+
+    name: str
+    catalog: Catalog
+    pids: Sequence[int]
+    write_port: int
+    """The leader's HTTP port."""
+    dns_port: int
+    """A follower's DNS port."""
+    http_port: int = 0
+    """A follower's Consul API port, or 0 if it has no such API."""
+    parameters: str = "passing&stale"
+    fresh: bool = True
+    """Whether answers follow changes at once, rather than when a cache entry expires."""
+
+    def health_path(self, service: int) -> str:
+        return f"/v1/health/service/{name_of(service)}?{self.parameters}"
+
+    def over_http(self, service: int) -> list[str]:
+        """Returns the addresses from a health lookup. Raises InvalidRunError."""
+        entries, _ = call(self.http_port, "GET", self.health_path(service))
+        return [entry["Service"]["Address"] for entry in entries]
+
+    def over_dns(self, service: int, record_type: str = "A") -> list[str]:
+        """Returns the addresses from an A or SRV lookup over UDP. Raises InvalidRunError."""
+        name = f"{name_of(service)}.service.consul"
+        query = dns.message.make_query(name, record_type, use_edns=0, payload=4096)
+        try:
+            response = dns.query.udp(query, "127.0.0.1", 5, self.dns_port, raise_on_truncation=True)
+        except (OSError, dns.exception.DNSException) as error:
+            raise InvalidRunError(f"{record_type} {name} failed: {error!r}") from None
+        records = [record for rrset in response.answer for record in rrset]
+        if record_type == "A":
+            return [record.address for record in records]
+        targets = {
+            rrset.name: rrset[0].address
+            for rrset in response.additional
+            if rrset.rdtype == dns.rdatatype.A
+        }
+        return [targets.get(record.target, "no address") for record in records]
+
+
+def eventually(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
+    """Waits until `condition` is true and does not fail. Raises InvalidRunError on timeout."""
+    deadline = time.monotonic() + timeout_s
+    reason = ""
+    while time.monotonic() < deadline:
+        try:
+            if condition():
+                return
+        except InvalidRunError as error:
+            reason = f": {error}"
+        time.sleep(0.05)
+    raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
+
+
+def _loaded(*contenders: Contender) -> Sequence[Contender]:
+    """Loads the catalog that the contenders share, and waits until DNS serves its last service."""
+    first = contenders[0]
+    first.catalog.load(first.write_port)
+    last = first.catalog.services - 1
+    eventually(
+        lambda: all(set(one.over_dns(last)) == one.catalog.addresses(last) for one in contenders),
+        f"{first.name} to serve the loaded services",
+    )
+    return contenders
+
+
+@contextlib.contextmanager
+def _process(command: Sequence[str], directory: Path) -> Iterator[int]:
+    """Runs a server until the block ends, and returns its process ID."""
+    log_path = directory / "server.log"
+    with log_path.open("wb") as log:
+        process = subprocess.Popen(
+            command, stdout=log, stderr=subprocess.STDOUT, cwd=directory,
+            env={**os.environ, "CHECKPOINT_DISABLE": "1"},
+        )  # fmt: skip
+    try:
+        yield process.pid
+    except InvalidRunError as error:
+        if process.poll() is None:
+            raise
+        log_end = log_path.read_text(errors="replace")[-2000:]
+        raise InvalidRunError(f"{error}\n{command[0]} has exited:\n{log_end}") from None
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextlib.contextmanager
+def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Contender]]:
+    """Runs three members with default settings."""
+    ports = {server.name: free_ports(2) for server in cluster.servers}
+    for server in cluster.servers:
+        http, dns_port = ports[server.name]
+        server.extra += (f"--listen-consul=127.0.0.1:{http}", f"--listen-dns=127.0.0.1:{dns_port}")
+    with cluster:
+        side = Side(Kind(build, ()), cluster)
+        side.settle()
+        side.disconnect()
+        leader = ports[side.leader.name][0]
+        http, dns_port = ports[side.followers()[0].name]
+        eventually(lambda: call(leader, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
+        yield _loaded(Contender(build, Catalog(services), side.pids(), leader, dns_port, http))
+
+
+@contextlib.contextmanager
+def consul(directory: Path, services: int) -> Iterator[Sequence[Contender]]:
+    """Runs three Consul servers with persistent Raft, and returns them without and with caching.
+
+    The agent cache is a request parameter for HTTP, but a setting for DNS. The last server has it.
+    """
+    names = ("http", "dns", "server", "serf_lan")
+    ports = [dict(zip(names, free_ports(4), strict=True)) for _ in range(3)]
+    with contextlib.ExitStack() as stack:
+        pids = []
+        for number, own in enumerate(ports):
+            home = directory / f"consul-{number}"
+            home.mkdir()
+            settings = {
+                "server": True,
+                "bootstrap_expect": 3,
+                "node_name": home.name,
+                "data_dir": str(home / "data"),
+                "bind_addr": "127.0.0.1",
+                "client_addr": "127.0.0.1",
+                "ports": {**own, "serf_wan": -1, "grpc": -1},
+                "retry_join": [f"127.0.0.1:{each['serf_lan']}" for each in ports],
+                "retry_interval": "1s",
+                "disable_update_check": True,
+                "log_level": "warn",
+                "connect": {"enabled": False},
+                "performance": {"raft_multiplier": 1},
+                "limits": {"http_max_conns_per_client": 2000},
+                "dns_config": {
+                    "allow_stale": True,
+                    "use_cache": own is ports[-1],
+                    "enable_additional_node_meta_txt": False,
+                },
+            }
+            (home / "consul.json").write_text(json.dumps(settings))
+            command = [CONSUL.path(), "agent", "-config-file=consul.json"]
+            pids.append(stack.enter_context(_process(command, home)))
+        path = "/v1/health/service/consul?passing"
+        eventually(
+            lambda: all(len(call(own["http"], "GET", path)[0]) == 3 for own in ports),
+            "three healthy Consul servers",
+        )
+        address, _ = call(ports[0]["http"], "GET", "/v1/status/leader")
+        leader = next(own for own in ports if address.endswith(f":{own['server']}"))
+        follower = next(own for own in ports if own is not leader)
+        catalog, cached = Catalog(services), ports[-1]
+        yield _loaded(
+            Contender("consul", catalog, pids, leader["http"], follower["dns"], follower["http"]),
+            Contender(
+                "consul-cached", catalog, pids, leader["http"], cached["dns"], cached["http"],
+                parameters="passing&stale&cached",
+            ),
+        )  # fmt: skip
+
+
+@contextlib.contextmanager
+def coredns(directory: Path, services: int, etcd: Kind) -> Iterator[Sequence[Contender]]:
+    """Runs CoreDNS on three etcd members, with the 30-second cache that Kubernetes configures."""
+    home = directory / "coredns"
+    (port,) = free_ports(1)
+    with make_cluster(home, size=3, argv=etcd.argv) as cluster:
+        side = Side(etcd, cluster)
+        side.settle()
+        side.disconnect()
+        leader = side.leader.client_port
+        (home / "Corefile").write_text(_COREFILE.format(port=port, etcd=leader))
+        with _process([COREDNS.path(), "-conf", "Corefile"], home) as pid:
+            pids = [pid, *pids_of(cluster)]
+            yield _loaded(
+                Contender("coredns", EtcdCatalog(services), pids, leader, port, fresh=False)
+            )
