@@ -40,6 +40,7 @@ from kvstore.registry.catalog_entries import (
 from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredResource
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
+from kvstore.registry.response_cache import ANY_SERVICE, CATALOG_TABLES, ResponseCache
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
@@ -75,6 +76,8 @@ class Catalog:
         """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
         have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
+        self.responses: Final = ResponseCache()
+        """Cached responses of all read APIs. A change invalidates them as it is applied."""
         self.vacant: Final = VacantServices(node, self)
 
     # ---- reads ---------------------------------------------------------------------------
@@ -250,6 +253,7 @@ class Catalog:
             subscription.callback(deltas)
 
     def _notify_reload(self) -> None:
+        self.responses.clear()
         self._notify_resources()
         self._notify_gateway(None)
         for subscription in list(self._global_subscriptions):
@@ -309,6 +313,8 @@ class Catalog:
                     view = view or self._node.machine.view()
                     removal_reason = _removal_reason(view, change)
                 delta = self._content.take(change, removal_reason)
+                if self.responses.size:
+                    self._invalidate(change.key, delta)
                 if delta is None:
                     continue
                 deltas.append(delta)
@@ -324,6 +330,12 @@ class Catalog:
         if self._content.gateway.revision != gateway_revision:
             keys = [each.key for each in changes if each.key.startswith(names.GATEWAY_PREFIX)]
             self._notify_gateway(keys)
+
+    def _invalidate(self, key: bytes, delta: Delta | None) -> None:
+        """Removes the cached responses that depend on a key."""
+        service = delta.name.of if delta is not None else _service_of(key)
+        self.responses.invalidate(key if service is None else service)
+        self.responses.invalidate(CATALOG_TABLES if service is None else ANY_SERVICE)
 
     def _attach_expected(self, entry: CatalogEntry) -> None:
         expected = self._expected.get(entry.name)
@@ -492,6 +504,15 @@ class _Content:
 
     def _namespace(self, namespace: str, kv: Any) -> None:
         (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)
+
+
+def _service_of(key: bytes) -> ServiceName | None:
+    """Returns the service that a key belongs to, even if the key is invalid."""
+    for prefix in (names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.GUARDS_PREFIX):
+        if key.startswith(prefix):
+            namespace, _, rest = key[len(prefix) :].decode("utf-8", "replace").partition("/")
+            return ServiceName(namespace, rest.partition("/")[0])
+    return None
 
 
 def _with(members: frozenset[int], member: int, kv: Any) -> frozenset[int]:

@@ -11,6 +11,10 @@ __all__ = (
     "TEMPLATE_BYTES_MAX",
     "TEMPLATES_MAX",
     "BEATS_PER_TTL",
+    "CACHE_BYTES_MAX",
+    "CACHE_DEPENDENCY_BYTES",
+    "CACHE_ENTRY_BYTES",
+    "CACHE_VALUE_SHARE",
     "CHANGE_ATTEMPTS",
     "CHECKER_LEAVE_S",
     "CHECKER_TTL_S",
@@ -56,6 +60,14 @@ __all__ = (
     "WATCH_PROGRESS_S",
     "WATCH_TICK_S",
 )
+
+CACHE_BYTES_MAX: Final = 128 * 1024 * 1024
+"""Maximum size of a member's response cache, for all APIs together."""
+CACHE_VALUE_SHARE: Final = 0.5
+"""A value that would occupy more than this share of the cache is not cached."""
+CACHE_ENTRY_BYTES: Final = 400
+CACHE_DEPENDENCY_BYTES: Final = 300
+"""Estimated bookkeeping memory for each cached value, and for each of its dependencies."""
 
 TEMPLATES_MAX: Final = 1_024
 TEMPLATE_BYTES_MAX: Final = 2 * 1024

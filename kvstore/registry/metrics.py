@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.model.names import ServiceName
@@ -63,6 +63,31 @@ class CatalogCollector(Collector):
             ),
         ):
             yield GaugeMetricFamily(name, text, value=value)
+        yield from self._cache_metrics()
+
+    def _cache_metrics(self) -> Iterator[Metric]:
+        cache = self._catalog.responses
+        hits = CounterMetricFamily(
+            "kvstore_response_cache_hits", "Reads served from the response cache.", labels=["api"]
+        )
+        misses = CounterMetricFamily(
+            "kvstore_response_cache_misses", "Responses that had to be built.", labels=["api"]
+        )
+        for name, section in cache.sections.items():
+            hits.add_metric([name], section.hits)
+            misses.add_metric([name], section.misses)
+        yield hits
+        yield misses
+        yield CounterMetricFamily(
+            "kvstore_response_cache_evictions",
+            "Valid responses removed because the response cache was full.",
+            value=cache.evictions,
+        )
+        yield GaugeMetricFamily(
+            "kvstore_response_cache_bytes",
+            "Estimated size of the response cache.",
+            value=cache.size,
+        )
 
     def _count_unavailable(self) -> int:
         """Services that would exceed the parsing limit are left to the following scrapes."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -22,7 +21,7 @@ from kvstore.frontends.consul.filtering import (
     SERVICES as SERVICE_FIELDS,
 )
 from kvstore.frontends.consul.forwarding import WrongDatacenterError
-from kvstore.frontends.consul.lookups import ServiceReader, requested_service, rows_of
+from kvstore.frontends.consul.lookups import EVERYTHING, ServiceReader, rows_of
 from kvstore.frontends.consul.nodes import ConsulNode
 from kvstore.frontends.consul.registration import Registrar
 from kvstore.frontends.consul.request import ConsulRequest
@@ -66,39 +65,35 @@ class CatalogEndpoints:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
         instances contribute names and tags."""
         test = read_filter(req.text("filter"), SERVICE_NAMES)
+        filtered = test is not None or req.has("node-meta")
 
         async def build() -> dict[str, list[str]]:
             found = {}
-            filtered = test is not None or req.has("node-meta")
             async for label, name, tags in time_sliced(self._view.services()):
                 service = ServiceName(DEFAULT_NAMESPACE, label)
                 if not may_read(req.permissions, service):
                     continue
                 if filtered:
-                    rows = await self._rows_of(req, service, (), test)
+                    rows = await self._rows_of(req, service, test)
                     if not rows:
                         continue
                     tags = sorted({tag for row in rows for tag in row["ServiceTags"]})
                 found[name] = tags
             return found
 
-        return await self._reader.blocking_query(req, SERVICES, build)
+        return await self._reader.blocking_query(
+            req, SERVICES, build, lambda: EVERYTHING if filtered else (SERVICES,)
+        )
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
         test = read_filter(req.text("filter"), CATALOG_SERVICE)
-        service = requested_service(req)
-
-        return await self._reader.blocking_query(
-            req,
-            topic_of("catalog", service.service),
-            lambda: self._rows_of(req, service, req.values("tag"), test),
-        )
+        return await self._reader.service_query(req, "catalog", test)
 
     async def _rows_of(
-        self, req: ConsulRequest, service: ServiceName, tags: Sequence[str], test: Predicate | None
+        self, req: ConsulRequest, service: ServiceName, test: Predicate | None
     ) -> Rows:
         """Returns the service's instances that match the request."""
-        found = await self._reader.of_service(req, service, tags)
+        found = await self._reader.of_service(req, service)
         return await rows_of(found, lambda each: service_row(*each, self._datacenter), test)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
@@ -108,7 +103,9 @@ class CatalogEndpoints:
             found = await self._reader.nodes(req)
             return await rows_of(found, lambda node: node_row(node, self._datacenter), test)
 
-        return await self._reader.blocking_query(req, NODES, build)
+        return await self._reader.blocking_query(
+            req, NODES, build, lambda: (NODES,) if req.permissions is None else EVERYTHING
+        )
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
         async def build() -> dict[str, Any] | None:
@@ -118,14 +115,18 @@ class CatalogEndpoints:
             node, services = found
             return {"Node": node, "Services": {row["ID"]: row for row in services}}
 
-        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
+        return await self._reader.blocking_query(
+            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+        )
 
     async def _node_services(self, req: ConsulRequest) -> ConsulResult:
         async def build() -> dict[str, Any]:
             node, services = await self._on_node(req) or (None, None)
             return {"Node": node, "Services": services}
 
-        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
+        return await self._reader.blocking_query(
+            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+        )
 
     async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
         """Returns a node and its services, or None if no such node is visible to the client."""

@@ -5,15 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.frontends.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
-from kvstore.frontends.consul.lookups import (
-    ServiceReader,
-    passing_rows,
-    requested_service,
-    rows_of,
-)
+from kvstore.frontends.consul.lookups import ServiceReader, requested_service
 from kvstore.frontends.consul.request import ConsulRequest
 from kvstore.frontends.consul.response import ConsulResult
-from kvstore.frontends.consul.rows import health_row, node_checks, service_checks, sorted_checks
+from kvstore.frontends.consul.rows import node_checks, service_checks, sorted_checks
 from kvstore.frontends.consul.view import ANY_STATE, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
 
@@ -26,7 +21,6 @@ class HealthEndpoints:
     """Endpoints under `/v1/health/`."""
 
     def __init__(self, reader: ServiceReader) -> None:
-        self._datacenter = reader.datacenter
         self._view = reader.view
         self._reader = reader
         self.routes = {
@@ -42,16 +36,7 @@ class HealthEndpoints:
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
         test = read_filter(req.text("filter"), HEALTH_SERVICE)
-        passing = req.flag("passing")
-        service = requested_service(req)
-
-        async def build() -> Rows:
-            found = await self._reader.of_service(req, service, req.values("tag"))
-            select = passing_rows if passing else rows_of
-            rows = await select(found, lambda each: health_row(*each, self._datacenter), test)
-            return self._reader.near_first(req, rows, lambda row: row["Node"]["Node"])
-
-        return await self._reader.blocking_query(req, topic_of("health", service.service), build)
+        return await self._reader.service_query(req, "health", test, passing=req.flag("passing"))
 
     async def _checks(self, req: ConsulRequest) -> ConsulResult:
         test = read_filter(req.text("filter"), CHECKS)
@@ -63,7 +48,12 @@ class HealthEndpoints:
                 rows += _filtered(test, service_checks(entry, node.name))
             return self._reader.near_first(req, sorted_checks(rows), _node_of)
 
-        return await self._reader.blocking_query(req, topic_of("checks", service.service), build)
+        return await self._reader.blocking_query(
+            req,
+            topic_of("checks", service.service),
+            build,
+            lambda: self._reader.service_dependencies(service),
+        )
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
         req.require_name("node name")
@@ -72,7 +62,9 @@ class HealthEndpoints:
         async def build() -> Rows:
             return _filtered(test, await self._of_node(req, req.name))
 
-        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
+        return await self._reader.blocking_query(
+            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+        )
 
     async def _of_node(self, req: ConsulRequest, name: str) -> Rows:
         """Returns all checks on a node that the client may read."""
@@ -103,7 +95,7 @@ class HealthEndpoints:
         async def build() -> Rows:
             return []
 
-        return await self._reader.blocking_query(req, "nothing", build)
+        return await self._reader.blocking_query(req, "nothing", build, tuple)
 
 
 def _node_of(check: dict[str, Any]) -> str:

@@ -9,6 +9,8 @@ from kvstore.model.checks.consul import DEFAULT_TIMEOUT_S
 __all__ = (
     "CACHED_RESPONSES_MAX",
     "CACHED_RESPONSE_BYTES_MAX",
+    "CACHED_ROW_BYTES",
+    "INLINE_RENDER_INSTANCES_MAX",
     "BODY_BYTES_MAX",
     "CHANGE_ATTEMPTS",
     "CHECKED_TTL_S",
@@ -97,7 +99,11 @@ WATCH_BATCH_BYTES: Final = 1024 * 1024
 
 CACHED_RESPONSES_MAX: Final = 64
 CACHED_RESPONSE_BYTES_MAX: Final = 1024 * 1024
-"""Maximum number of cached responses, and maximum size of each."""
+"""Unused: the size of the shared cache is limited by `kvstore.registry.limits.CACHE_BYTES_MAX`."""
+CACHED_ROW_BYTES: Final = 450
+"""Estimated memory of a cached row in addition to its JSON."""
+INLINE_RENDER_INSTANCES_MAX: Final = 50
+"""Lookups of larger services are built in time slices. An instance takes about 50 µs."""
 
 VALUE_BYTES_MAX: Final = 512 * 1024
 """Maximum size of a KV value."""

@@ -1,45 +1,54 @@
-"""Service lookups, with blocking queries and a shared response cache.
+"""Service lookups, with blocking queries and cached responses.
 
 A request with an index blocks until the index advances. A change wakes many identical requests
-together, so the response is built and serialized for the first and cached for the rest. Building a
-long list yields to the event loop.
+together, so the response is built and serialized for the first and cached for the rest (see
+`kvstore.registry.response_cache`). Building a long list yields to the event loop.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvstore.frontends.consul import limits
 from kvstore.frontends.consul.change_index import Topic
 from kvstore.frontends.consul.filtering import Predicate
 from kvstore.frontends.consul.nodes import ConsulNode
 from kvstore.frontends.consul.request import ConsulRequest, agent_of
-from kvstore.frontends.consul.response import (
-    ConsulResult,
-    SharedBody,
-    bytes_of,
-    json_body,
-    json_text,
+from kvstore.frontends.consul.response import ConsulResult, SharedBody, json_body
+from kvstore.frontends.consul.service_rows import (
+    ServiceQuery,
+    ServiceRenderer,
+    has_meta,
+    has_tags,
+    json_item,
+    json_list,
+    near_first,
+    order_of,
 )
-from kvstore.frontends.consul.view import ConsulView
+from kvstore.frontends.consul.view import (
+    ANY_CHANGE,
+    ConsulView,
+    node_dependency,
+    service_dependency,
+    topic_of,
+)
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.consul import node_of, service_id_of, service_of
+from kvstore.model.consul import node_of, service_id_of
 from kvstore.model.foreign_names import label_of
-from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 
 __all__ = (
+    "EVERYTHING",
     "EntryWithNode",
     "ServiceReader",
     "Selecting",
-    "passing_rows",
     "routable_rows",
     "rows_of",
     "requested_service",
@@ -54,6 +63,8 @@ _NON_CACHE_KEY_PARAMS: Final = frozenset(
     ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
 )
 """Query parameters that do not affect the response body."""
+EVERYTHING: Final = (ANY_SERVICE, ANY_CHANGE)
+"""The cache dependencies of a response that may contain any instance or node."""
 
 
 EntryWithNode = tuple[CatalogEntry, ConsulNode]
@@ -93,35 +104,13 @@ async def routable_rows(
         built = row(each)
         if test(built):
             healthy.append((each[0].valid_instance, built))
-    return _without_standby(healthy)
-
-
-async def passing_rows(
-    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], test: Predicate | None
-) -> list[Row]:
-    """Like `rows_of` for health rows, but omits instances that are not passing or are on standby.
-
-    As in Consul, the last row takes the position of each one that is not passing.
-    """
-    matching = []
-    async for each in time_sliced(found):
-        built = row(each)
-        if test is None or test(built):
-            is_passing = all(check["Status"] == "passing" for check in built["Checks"])
-            matching.append((each[0].valid_instance, built) if is_passing else None)
-    healthy = []
-    for position, candidate in enumerate(matching):
-        chosen = candidate
-        while chosen is None and len(matching) > position + 1:
-            chosen = matching.pop()
-        if chosen is not None:
-            healthy.append(chosen)
-    return _without_standby(healthy)
-
-
-def _without_standby(healthy: list[tuple[Instance, Row]]) -> list[Row]:
     rule = standby_rule([instance for instance, _ in healthy])
     return [built for instance, built in healthy if not rule.excludes(instance)]
+
+
+def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
+    """Parses `?node-meta=key:value`. A key's last value applies."""
+    return tuple(dict(pair.partition(":")[::2] for pair in req.values("node-meta")).items())
 
 
 # ---- responses -----------------------------------------------------------------------------------
@@ -129,25 +118,15 @@ def _without_standby(healthy: list[tuple[Instance, Row]]) -> list[Row]:
 
 async def serialize(value: Any, *, pretty: bool) -> SharedBody:
     """Serializes a response as JSON, yielding to the event loop between the items of a list."""
-    if not isinstance(value, list) or not value:
+    if not isinstance(value, list):
         return SharedBody(json_body(value, pretty=pretty))
-    chunks = []
-    async for each in time_sliced(value):
-        text = json_text(each, pretty=pretty)
-        # Safe because JSON strings never contain a literal newline.
-        chunks.append(text.replace("\n", "\n    ") if pretty else text)
-    if pretty:
-        joined = ",\n    ".join(chunks)
-        return SharedBody(bytes_of(f"[\n    {joined}\n]\n"))
-    return SharedBody(bytes_of(f"[{','.join(chunks)}]"))
+    items = [json_item(each, pretty=pretty) async for each in time_sliced(value)]
+    return SharedBody(json_list(items, pretty=pretty))
 
 
-class _CachedResponse(NamedTuple):
-    """A cached response, which may still be being built."""
-
-    version: int
-    """The version of the view that it was built from."""
-    task: asyncio.Task[SharedBody]
+def _sized(body: SharedBody, req: ConsulRequest) -> tuple[SharedBody, int]:
+    """Returns a body with its estimated memory, allowing for its compressed form and its key."""
+    return body, len(body.raw) * 9 // 8 + 4 * len(req.request.raw_path)
 
 
 class ServiceReader:
@@ -157,7 +136,9 @@ class ServiceReader:
         self._context = context
         self.datacenter = context.datacenter
         self.view = view
-        self._cache: dict[Any, _CachedResponse] = {}
+        self._catalog = context.registry.catalog
+        self._cache: CacheSection[SharedBody] = self._catalog.responses.section("consul")
+        self._renderer = ServiceRenderer(self._catalog, view, context.datacenter)
 
     # ---- lookups -------------------------------------------------------------------------
 
@@ -168,51 +149,39 @@ class ServiceReader:
 
         As in Consul, they are ordered by node and then by ID, ignoring case.
         """
-        catalog_service = self._context.registry.catalog.service(service)
+        catalog_service = self._catalog.service(service)
         if catalog_service is None or not may_read(req.permissions, service):
             return []
         required = frozenset(tag.lower() for tag in tags)
+        node_meta = _node_meta(req)
         chosen = []
         async for entry in time_sliced(list(catalog_service.entries.values())):
-            if entry.instance is None or not self.has_tags(entry, required):
+            if entry.instance is None or not has_tags(entry.instance, required):
                 continue
             node = self.node_of(entry)
-            if self.has_meta(req, node):
-                order = node.name.lower(), _service_order(entry), entry.instance.id
-                chosen.append((order, (entry, node)))
+            if has_meta(node, node_meta):
+                chosen.append((order_of(entry.instance, node), (entry, node)))
         chosen.sort(key=itemgetter(0))
         return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)
 
     def near_first(self, req: ConsulRequest, items: list[T], node: Callable[[T], str]) -> list[T]:
         """Moves the items on the `?near` node to the front."""
+        return near_first(self._near(req), items, node)
+
+    def _near(self, req: ConsulRequest) -> str:
         near = req.text("near")
-        if near == "_agent":
-            near = agent_of(req, self._context)
-        return sorted(items, key=lambda each: node(each) != near) if near else items
+        return agent_of(req, self._context) if near == "_agent" else near
 
     def node_of(self, entry: CatalogEntry) -> ConsulNode:
-        name = node_of(entry.valid_instance)
-        return self.view.node(name) or ConsulNode(name, name)
-
-    @staticmethod
-    def has_tags(entry: CatalogEntry, tags: frozenset[str]) -> bool:
-        """Returns whether an instance has all of the lowercase `tags`, ignoring the case of its
-        own."""
-        return not tags or tags <= {tag.lower() for tag in service_of(entry.valid_instance)["Tags"]}
-
-    @staticmethod
-    def has_meta(req: ConsulRequest, node: ConsulNode) -> bool:
-        """Returns whether a node matches `?node-meta=key:value`. A key's last value applies."""
-        meta = node.meta or {}
-        required = dict(pair.partition(":")[::2] for pair in req.values("node-meta"))
-        return all(meta.get(key) == value for key, value in required.items())
+        return self.view.node_or_default(node_of(entry.valid_instance))
 
     async def nodes(self, req: ConsulRequest) -> list[ConsulNode]:
         """Returns the matching nodes that are visible to the client."""
         found = []
+        node_meta = _node_meta(req)
         async for name in time_sliced(self.view.node_names()):
             node = self.view.node(name)
-            if node is None or not self.has_meta(req, node):
+            if node is None or not has_meta(node, node_meta):
                 continue
             if req.permissions is None or self.on_node(req, name):
                 found.append(node)
@@ -228,51 +197,95 @@ class ServiceReader:
     async def ready(self, req: ConsulRequest) -> None:
         """Waits until the view satisfies the request's consistency mode."""
         if req.has("consistent"):
-            await self._context.registry.catalog.catch_up()
+            await self._catalog.catch_up()
         await self.view.settle()
 
-    async def blocking_query(
-        self, req: ConsulRequest, topic: Topic, build: BuildValue
-    ) -> ConsulResult:
-        """Returns the response for a topic. If the client's index is current, blocks until a change
-        or the timeout."""
+    async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
+        """Returns the topic's index. If the client's is current, first blocks until a change or the
+        timeout."""
         await self.ready(req)
         change_index = self.view.change_index
         if req.index and change_index.index(topic) <= req.index:
             await change_index.wait(topic, req.index, req.wait_s)
             await self.view.settle()
             req.permissions = self._context.authenticator.permissions()
-        index = change_index.index(topic)
+        return change_index.index(topic)
+
+    async def blocking_query(
+        self,
+        req: ConsulRequest,
+        topic: Topic,
+        build: BuildValue,
+        depends_on: Callable[[], Sequence[Hashable]] = lambda: EVERYTHING,
+    ) -> ConsulResult:
+        """Returns the response for a topic, blocking if the client's index is current. `depends_on`
+        returns the cache dependencies of what `build` reads."""
+        index = await self._wait(req, topic)
         query = req.request.query
         key = (
             req.request.path,
             req.permissions,
-            req.client if req.text("near") else "",
+            self._near(req),
             *((name, text) for name, text in query.items() if name not in _NON_CACHE_KEY_PARAMS),
         )
-        cached = self._cache.get(key)
-        if cached is None or cached.version != self.view.version:
-            cached = self._start_build(key, build, pretty=req.has("pretty"))
-        return ConsulResult(body=await asyncio.shield(cached.task), index=index)
 
-    def _start_build(self, key: Any, build_value: BuildValue, *, pretty: bool) -> _CachedResponse:
-        async def build() -> SharedBody:
-            return await serialize(await build_value(), pretty=pretty)
+        async def build_body() -> tuple[SharedBody, int]:
+            return _sized(await serialize(await build(), pretty=req.has("pretty")), req)
 
-        task = asyncio.get_running_loop().create_task(build(), name="consul answer")
-        self._cache.pop(key, None)
-        cached = self._cache[key] = _CachedResponse(self.view.version, task)
-        task.add_done_callback(lambda done: self._on_built(key, cached, done))
-        while len(self._cache) > limits.CACHED_RESPONSES_MAX:
-            del self._cache[next(iter(self._cache))]
-        return cached
+        body = self._cache.get(key) or await self._cache.load(key, depends_on(), build_body)
+        return ConsulResult(body=body, index=index)
 
-    def _on_built(self, key: Any, cached: _CachedResponse, task: asyncio.Task[SharedBody]) -> None:
-        """Evicts a response that failed or is too large to cache."""
-        failed = task.cancelled() or task.exception() is not None
-        large = not failed and len(task.result().raw) > limits.CACHED_RESPONSE_BYTES_MAX
-        if (failed or large) and self._cache.get(key) is cached:
-            del self._cache[key]
+    @staticmethod
+    def service_dependencies(service: ServiceName) -> Sequence[Hashable]:
+        """Returns the cache dependencies of a service's instances and their nodes."""
+        return service, service_dependency(service.service)
+
+    def node_dependencies(self, name: str) -> Sequence[Hashable]:
+        """Returns the cache dependencies of a node and its instances."""
+        return node_dependency(name), *{entry.name.of for entry in self.view.on_node(name)}
+
+    # ---- the instances of one service ----------------------------------------------------
+
+    async def service_query(
+        self, req: ConsulRequest, endpoint: str, test: Predicate | None, *, passing: bool = False
+    ) -> ConsulResult:
+        """Like `blocking_query`, for the "health" or "catalog" rows of the requested service."""
+        service = requested_service(req)
+        query = ServiceQuery(
+            endpoint,
+            service,
+            frozenset(tag.lower() for tag in req.values("tag")),
+            _node_meta(req),
+            req.text("filter"),
+            passing,
+            self._near(req),
+            req.has("pretty"),
+        )
+        topic = topic_of(endpoint, service.service)
+        index = await self._wait(req, topic)
+        if not may_read(req.permissions, service):
+            return ConsulResult([], index)
+        body = self._cache.get(query) or await self._render(req, query, test)
+        return ConsulResult(body=body, index=index)
+
+    async def _render(
+        self, req: ConsulRequest, query: ServiceQuery, test: Predicate | None
+    ) -> SharedBody:
+        """Builds and caches a body. For a small service, it does not yield to the event loop."""
+        renderer, depends_on = self._renderer, self.service_dependencies(query.service)
+        service = self._catalog.service(query.service)
+        if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
+            body, size = _sized(
+                SharedBody(renderer.body(query, renderer.matches(query, test))), req
+            )
+            self._cache.put(query, body, size, depends_on)
+            return body
+
+        async def build() -> tuple[SharedBody, int]:
+            matches = [each async for each in time_sliced(renderer.matches(query, test))]
+            return _sized(SharedBody(renderer.body(query, matches)), req)
+
+        return await self._cache.load(query, depends_on, build)
 
 
 Selecting = ServiceReader

@@ -9,6 +9,8 @@ Invariants:
 1. A changed instance is indexed in the next event loop iteration. `settle` waits for that, so a
    client sees what it has just registered.
 2. Only data visible to clients is compared. Other changes wake no blocking queries.
+3. Cached responses are invalidated before a topic advances. They also contain data that advances no
+   topic, such as check output, so they have their own dependencies.
 """
 
 from __future__ import annotations
@@ -39,7 +41,16 @@ from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
 from kvstore.store.node.node import Node as Member
 
-__all__ = ("ANY_STATE", "NODES", "SERVICES", "ConsulView", "topic_of")
+__all__ = (
+    "ANY_CHANGE",
+    "ANY_STATE",
+    "NODES",
+    "SERVICES",
+    "ConsulView",
+    "node_dependency",
+    "service_dependency",
+    "topic_of",
+)
 
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although
@@ -52,6 +63,21 @@ def topic_of(what: str, name: str) -> Topic:
     """Returns a topic: ("catalog", service), ("health", service), ("checks", service), ("node",
     node) or ("state", status)."""
     return what, name
+
+
+ANY_CHANGE: Final = "consul view"
+"""The cache dependency on the whole view. `SERVICES` and `NODES` are the dependencies on the
+results of `ConsulView.services` and on the nodes."""
+
+
+def service_dependency(label: str) -> str:
+    """Returns the cache dependency on the nodes of a service's instances."""
+    return f"consul service {label}"
+
+
+def node_dependency(name: str) -> str:
+    """Returns the cache dependency on a node and on which instances it has."""
+    return f"consul node {name}"
 
 
 _NODE_TOPICS: Final = frozenset((NODES, topic_of("state", "passing"), topic_of("state", ANY_STATE)))
@@ -151,8 +177,7 @@ class ConsulView:
     def __init__(self, member: Member, catalog: Catalog) -> None:
         self._catalog = catalog
         self.change_index = ChangeIndex()
-        self.version = 0
-        """Incremented on every change, whether or not a query is blocked on it."""
+        self._responses = catalog.responses
         self.keys = NodeKeys(member, self._node_changed)
         self._instances: dict[InstanceName, Instance] = {}
         """Each instance as of the last time it was indexed."""
@@ -180,6 +205,12 @@ class ConsulView:
         if self._subscription is not None:
             self._subscription.close()
 
+    def try_settle(self) -> bool:
+        """Indexes the pending changes now, unless there are many. Returns whether none is left."""
+        if self._changed and len(self._changed) <= limits.INDEXED_PER_ITERATION:
+            self._index_batch()
+        return not self._changed
+
     async def settle(self) -> None:
         """Waits until every change applied before this call has been indexed."""
         await self._catalog.wait_ready()
@@ -203,9 +234,17 @@ class ConsulView:
         stored = self.keys.nodes.get(name)
         if stored is not None:
             return stored
+        address = self._derived_address(name)
+        return ConsulNode(name, address) if address is not None else None
+
+    def node_or_default(self, name: str) -> ConsulNode:
+        """Returns the node of an instance, which may not have been indexed yet."""
+        return self.node(name) or ConsulNode(name, name)
+
+    def _derived_address(self, name: str) -> str | None:
+        """Returns the address of a node according to its first instance, if it has one."""
         for instance_name in self._nodes.get(name, _NONE).names():
-            instance = self._instances[instance_name]
-            return ConsulNode(name, node_address_of(instance))
+            return node_address_of(self._instances[instance_name])
         return None
 
     def on_node(self, name: str) -> list[CatalogEntry]:
@@ -285,7 +324,10 @@ class ConsulView:
         then = self._instances.get(name)
         if now is then:
             return
-        self.version += 1
+        nodes = {node_of(each) for each in (then, now) if each is not None}
+        derived = {
+            each: self._derived_address(each) for each in nodes if each not in self.keys.nodes
+        }
         if now is None:
             del self._instances[name]
         else:
@@ -307,7 +349,31 @@ class ConsulView:
         topics |= _status_topics(name.service, before, after)
         self._update_timed(name, now)
         self._update_agent_managed(name, now)
+        if self._responses.size:
+            self._invalidate_instance(name, nodes, derived)
+            if SERVICES in topics:
+                self._responses.invalidate(SERVICES)
         self.change_index.advance(topics, revision)
+
+    def _invalidate_instance(
+        self, name: InstanceName, nodes: Iterable[str], derived: Mapping[str, str | None]
+    ) -> None:
+        """Removes the cached responses that indexing an instance has outdated. `nodes` are its old
+        and new node, and `derived` has the previous addresses of those that have no record."""
+        self._responses.invalidate(ANY_CHANGE)
+        self._responses.invalidate(service_dependency(name.service))
+        for node in nodes:
+            if node in derived and derived[node] != self._derived_address(node):
+                self._invalidate_node(node)
+            else:
+                self._responses.invalidate(node_dependency(node))
+
+    def _invalidate_node(self, name: str) -> None:
+        """Removes the cached responses that contain a node."""
+        for dependency in (ANY_CHANGE, NODES, node_dependency(name)):
+            self._responses.invalidate(dependency)
+        for instance_name in self._nodes.get(name, _NONE).names():
+            self._responses.invalidate(service_dependency(instance_name.service))
 
     def _count(
         self, label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
@@ -389,10 +455,11 @@ class ConsulView:
         self, before: ConsulNode | None, after: ConsulNode | None, revision: int
     ) -> None:
         """Advances the topics affected by a change to a node record."""
-        self.version += 1
         node = after or before
         assert node is not None
         name = node.name
+        if self._responses.size:
+            self._invalidate_node(name)
         services = {each.service for each in self._nodes.get(name, _NONE).names()}
         derived = ConsulNode(name, name)
         before, after = before or derived, after or derived

@@ -1,0 +1,223 @@
+"""The response cache that all of a member's read APIs share.
+
+Each API stores its values in its own `CacheSection`. All sections share one size limit, and the
+least recently used value is evicted first.
+
+A value is stored with its *dependencies*: names for the data that it was built from. The owner of
+that data calls `invalidate` in the same step that changes it, so a cached value always equals one
+built now. The catalog invalidates these, and clears the cache when it reloads:
+
+    a `ServiceName`    the service's instances, settings, self-preservation record or invalid keys
+    `ANY_SERVICE`      the same for any service
+    a key, as bytes    another key that the catalog holds, such as a Consul node record
+    `CATALOG_TABLES`   any of those other keys
+
+The cache knows nothing about users or time. Callers authorize every request, and put permissions
+in the key if the content depends on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Any, Final, Generic, TypeVar
+
+from kvstore.registry.limits import (
+    CACHE_BYTES_MAX,
+    CACHE_DEPENDENCY_BYTES,
+    CACHE_ENTRY_BYTES,
+    CACHE_VALUE_SHARE,
+)
+
+__all__ = ("ANY_SERVICE", "CATALOG_TABLES", "CacheSection", "ResponseCache")
+
+V = TypeVar("V")
+
+ANY_SERVICE: Final = "any service"
+CATALOG_TABLES: Final = "catalog tables"
+
+
+class _Entry:
+    """A cached value, or the task that is building it."""
+
+    __slots__ = ("dependencies", "key", "section", "size", "task", "value")
+
+    def __init__(
+        self, section: CacheSection[Any], key: Hashable, dependencies: Sequence[Hashable]
+    ) -> None:
+        self.section = section
+        self.key = key
+        self.dependencies = dependencies
+        self.size = CACHE_ENTRY_BYTES + CACHE_DEPENDENCY_BYTES * len(dependencies)
+        self.value: Any = None
+        """None while it is being built and after its removal."""
+        self.task: asyncio.Task[Any] | None = None
+
+    def use(self) -> bool:
+        """Returns whether the value is cached, and records a hit if so."""
+        if self.value is None:
+            return False
+        self.section.hits += 1
+        self.section._cache._by_use.move_to_end(self)
+        return True
+
+
+class ResponseCache:
+    """Holds the size limit, the eviction order and the dependencies of all sections."""
+
+    def __init__(self, max_bytes: int = CACHE_BYTES_MAX) -> None:
+        self.max_bytes = max_bytes
+        self.size = 0
+        """The estimated memory of all entries, in bytes."""
+        self.evictions = 0
+        """The number of entries removed to stay within `max_bytes`."""
+        self._sections: dict[str, CacheSection[Any]] = {}
+        self._by_use: OrderedDict[_Entry, None] = OrderedDict()
+        """All entries, the least recently used first."""
+        self._dependents: dict[Hashable, set[_Entry]] = {}
+
+    @property
+    def sections(self) -> Mapping[str, CacheSection[Any]]:
+        """The sections by name."""
+        return self._sections
+
+    def section(self, name: str) -> CacheSection[Any]:
+        """Returns the section with this name, which also labels its metrics."""
+        if name not in self._sections:
+            self._sections[name] = CacheSection(self)
+        return self._sections[name]
+
+    def invalidate(self, dependency: Hashable) -> None:
+        """Removes the values that depend on `dependency`, including those still being built."""
+        dependents = self._dependents.get(dependency)
+        if dependents is not None:
+            for entry in list(dependents):
+                self._remove(entry)
+
+    def clear(self) -> None:
+        """Removes all values."""
+        for section in self._sections.values():
+            section._entries.clear()
+        for entry in self._by_use:
+            entry.value = None
+        self._by_use.clear()
+        self._dependents.clear()
+        self.size = 0
+
+    def _add(self, entry: _Entry) -> None:
+        """Adds an entry, replacing any with the same key."""
+        replaced = entry.section._entries.get(entry.key)
+        if replaced is not None:
+            self._remove(replaced)
+        if entry.size > self.max_bytes * CACHE_VALUE_SHARE:
+            return
+        entry.section._entries[entry.key] = entry
+        self._by_use[entry] = None
+        for dependency in entry.dependencies:
+            self._dependents.setdefault(dependency, set()).add(entry)
+        self.size += entry.size
+        while self.size > self.max_bytes:
+            self._remove(next(iter(self._by_use)))
+            self.evictions += 1
+
+    def _remove(self, entry: _Entry) -> None:
+        del entry.section._entries[entry.key]
+        del self._by_use[entry]
+        entry.value = None
+        self.size -= entry.size
+        for dependency in entry.dependencies:
+            dependents = self._dependents.get(dependency)
+            if dependents is not None:  # a dependency may be listed twice
+                dependents.discard(entry)
+                if not dependents:
+                    del self._dependents[dependency]
+
+
+class CacheSection(Generic[V]):
+    """The cached values of one API. A value is never None."""
+
+    def __init__(self, cache: ResponseCache) -> None:
+        self._cache = cache
+        self._entries: dict[Any, _Entry] = {}
+        self.hits = 0
+        self.misses = 0
+        """The number of values that had to be built, whether or not they could be cached."""
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def get(self, key: Hashable) -> V | None:
+        """Returns the current value, or None if there is none."""
+        entry = self._entries.get(key)
+        if entry is None or not entry.use():
+            return None
+        value: V = entry.value
+        return value
+
+    def put(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> None:
+        """Stores a value that was built without yielding to the event loop. `size` is the memory
+        that it and its key occupy, in bytes."""
+        self.misses += 1
+        self._store(key, value, size, depends_on)
+
+    async def load(
+        self,
+        key: Hashable,
+        depends_on: Sequence[Hashable],
+        build: Callable[[], Awaitable[tuple[V, int]]],
+    ) -> V:
+        """Returns the current value, calling `build` for the value and its size if there is none.
+
+        Concurrent callers share one build. If a dependency changes during the build, they get its
+        result, but later callers do not.
+        """
+        value = self.get(key)
+        if value is not None:
+            return value
+        entry = self._entries.get(key)
+        if entry is None:
+            self.misses += 1
+            entry = _Entry(self, key, depends_on)
+            entry.task = asyncio.create_task(self._build(entry, build), name="cached response")
+            self._cache._add(entry)
+        else:
+            self.hits += 1
+        assert entry.task is not None
+        built: V = await asyncio.shield(entry.task)
+        return built
+
+    def validator(self, key: Hashable, value: V) -> Callable[[], bool]:
+        """Returns a function that tells whether `value` is still the current one for `key`, for
+        callers that keep a copy. Each positive result counts as a hit."""
+        entry = self._entries.get(key)
+        return entry.use if entry is not None and entry.value is value else lambda: False
+
+    def discard(self, key: Hashable) -> None:
+        """Removes a value, if there is one."""
+        entry = self._entries.get(key)
+        if entry is not None:
+            self._cache._remove(entry)
+
+    def clear(self) -> None:
+        """Removes all values of this section."""
+        for entry in list(self._entries.values()):
+            self._cache._remove(entry)
+
+    def _store(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> None:
+        entry = _Entry(self, key, depends_on)
+        entry.value = value
+        entry.size += size
+        self._cache._add(entry)
+
+    async def _build(self, pending: _Entry, build: Callable[[], Awaitable[tuple[V, int]]]) -> V:
+        try:
+            value, size = await build()
+        finally:
+            is_current = self._entries.get(pending.key) is pending
+            if is_current:
+                self._cache._remove(pending)
+            pending.task = None  # breaks the cycle through this frame
+        if is_current:
+            self._store(pending.key, value, size, pending.dependencies)
+        return value
