@@ -12,7 +12,7 @@ import dns.rcode
 
 from kvstore.frontends.dns.limits import TCP_BYTES_MAX, UDP_BYTES_MAX
 from kvstore.frontends.dns.tcp import TcpEndpoint
-from kvstore.frontends.dns.time_budget import TimeBudget
+from kvstore.frontends.dns.time_budget import Scheduler
 from kvstore.frontends.dns.wire import MalformedQuery, read_query, read_simple
 from kvstore.model.instances import Status
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
@@ -70,7 +70,7 @@ def _tcp() -> Iterator[Feed]:
         desk = _desk()
 
         async def once(chunks: list[bytes]) -> tuple[bool, list[bytes]]:
-            endpoint = TcpEndpoint(desk.responder, TimeBudget(share=1e6), desk.counts)
+            endpoint = TcpEndpoint(desk.responder, Scheduler(share=1e6), desk.counts)
             sock = FakeSocket(endpoint.connect())
             for chunk in chunks:
                 sock.feed(chunk)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -33,7 +34,8 @@ class ResponseCache:
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._names_max = names_max
         self._bytes_max = bytes_max
-        self._entries: dict[bytes, CacheEntry] = {}
+        # A plain dict takes linear time to find its oldest entry after many evictions.
+        self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
         self.bytes = 0
         self.get = self._entries.get
         """Returns the entry for a key, or None."""
@@ -47,7 +49,7 @@ class ResponseCache:
         self._entries[key] = entry
         self.bytes += _size(entry)
         while len(self._entries) > self._names_max or self.bytes > self._bytes_max:
-            self.drop(next(iter(self._entries)))
+            self.bytes -= _size(self._entries.popitem(last=False)[1])
 
     def drop(self, key: bytes) -> None:
         """Removes an entry if it exists."""
@@ -63,4 +65,4 @@ class ResponseCache:
 
 
 def _size(entry: CacheEntry) -> int:
-    return OVERHEAD_BYTES + 2 * entry.encoded.bytes
+    return OVERHEAD_BYTES + 3 * entry.encoded.size

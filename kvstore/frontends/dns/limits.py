@@ -29,10 +29,14 @@ __all__ = (
     "BUDGET_SHARE",
     "CACHE_BYTES_MAX",
     "CACHE_NAMES_MAX",
+    "IDLE_ITERATION_S",
     "INDEX_SLICE",
     "NAME_BYTES_MAX",
     "NEGATIVE_TTL_S_MAX",
     "QUERY_BYTES_MAX",
+    "QUERY_FORMS_MAX",
+    "QUOTA_SHARE",
+    "SPARE_SLICE_S",
     "TCP_BYTES_MAX",
     "TCP_CONNECTIONS_MAX",
     "TCP_IDLE_S",
@@ -74,13 +78,23 @@ NEGATIVE_TTL_S_MAX: Final = 5
 CACHE_NAMES_MAX: Final = 20_000
 CACHE_BYTES_MAX: Final = 16 * 1024**2
 """Limits of the positive cache and of the negative cache, each."""
+QUERY_FORMS_MAX: Final = 1_000
+"""Maximum number of remembered combinations of flags, type and EDNS fields. Each takes about 300
+bytes."""
 
 BUDGET_SHARE: Final = 0.19
-"""Share of the event loop's time that DNS may use."""
+"""Share of the event loop's time that DNS may use while other work is waiting."""
 BUDGET_BURST_S: Final = 0.01
-"""Burst allowance. Together with the share, it caps DNS at a fifth of any second."""
+"""Burst allowance. Together with the share, it amounts to a fifth of any second."""
 TIME_SLICE_S: Final = 0.002
-"""Maximum time that DNS runs before yielding to the event loop."""
+"""Maximum time that DNS runs on its share before yielding to the event loop."""
+SPARE_SLICE_S: Final = 0.000_25
+"""Maximum time that DNS runs beyond its share before checking for other work."""
+IDLE_ITERATION_S: Final = 0.000_05
+"""An event loop iteration that takes less than this, apart from DNS, had no other work."""
+QUOTA_SHARE: Final = 0.5
+"""Share of a cgroup CPU quota up to which DNS uses spare time. The kernel stops the whole process
+when the quota is exhausted."""
 
 UNPARSED_MAX: Final = 100
 """If a service has more unparsed instances than this, they are parsed in the background first. Each

@@ -21,8 +21,6 @@ from kvstore.frontends.dns.dependencies import (
 )
 from kvstore.frontends.dns.limits import (
     TCP_BYTES_MAX,
-    UDP_BYTES_MAX,
-    UDP_BYTES_PLAIN,
     UNPARSED_MAX,
     WAITING_MAX,
 )
@@ -30,7 +28,7 @@ from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
 from kvstore.frontends.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.frontends.dns.prepared_queries import PreparedQueries
-from kvstore.frontends.dns.remote_cache import RemoteCache, RemoteDependency, RemoteService
+from kvstore.frontends.dns.remote_cache import RemoteCache, RemoteService
 from kvstore.frontends.dns.reverse import ReverseIndex, Run
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.ttl_tracker import TtlTracker
@@ -38,6 +36,8 @@ from kvstore.frontends.dns.wire import (
     EncodedAnswer,
     MalformedQuery,
     Query,
+    QueryForm,
+    QueryForms,
     error_response,
     malformed_response,
     read_query,
@@ -69,6 +69,14 @@ class Deferred(NamedTuple):
     """The remote service to wait for, if any."""
 
 
+class _Answered(NamedTuple):
+    """The parts from which a response is assembled."""
+
+    question: bytes
+    form: QueryForm
+    encoded: EncodedAnswer
+
+
 class Responder:
     """Responds to queries, independently of the transport."""
 
@@ -91,6 +99,8 @@ class Responder:
         self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
         positive ones."""
+        self._forms = QueryForms()
+        self._sets_tc = settings.sets_tc
         self._rotation = 0
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
@@ -137,50 +147,44 @@ class Responder:
         Returns `Deferred` if a local service must be parsed first or, with `may_wait`, if a remote
         datacenter has not responded yet.
         """
-        query = read_simple(message)
-        if query is None:
-            read = read_query(message)
-            if read is None:
-                self._counts.drops["no question"] += 1
-                return None
-            if isinstance(read, MalformedQuery):
-                self._counts.rcodes[read.rcode] += 1
-                return malformed_response(read)
-            if read.bad_version:
-                return self._error_response(read, Rcode.BADVERS)
-            query = read
-        question = query.question.lower()
-        entry = self._cache.get(question) or self._negative_cache.get(question)
-        if entry is not None and entry.revision in (_ALWAYS, self._revision(entry.basis)):
-            self._counts.hits += 1
-            encoded = entry.encoded
+        # A repeated query is not parsed. Only valid questions are cached, so a match proves that
+        # the name ends at the first zero byte.
+        end = message.find(0, 12) + 5
+        question = message[12:end]
+        encoded = self._cached(question.lower())
+        form = None if encoded is None else self._forms.find(message, end)
+        counts = self._counts
+        if encoded is not None and form is not None:
+            counts.hits += 1
         else:
-            built = self._make(query, question, client, may_wait=may_wait)
-            if not isinstance(built, EncodedAnswer):
-                return built
-            encoded = built
+            found = self._parse_and_answer(message, client, may_wait=may_wait)
+            if not isinstance(found, _Answered):
+                return found
+            question, form, encoded = found
         if encoded.services:
             self.ttl_tracker.record(encoded)
-        return self._send(query, encoded, udp=udp)
-
-    def _send(self, query: Query, encoded: EncodedAnswer, *, udp: bool) -> bytes:
-        question = query.question
-        counts = self._counts
-        counts.types[question[-4] << 8 | question[-3]] += 1
+        counts.types[form.kind] += 1
         counts.rcodes[encoded.rcode] += 1
-        if not udp:
-            limit = TCP_BYTES_MAX
-        elif query.edns:
-            limit = min(query.edns, UDP_BYTES_MAX)
+        if udp:
+            response = encoded.response(message, question, form, form.udp_bytes, self._sets_tc)
         else:
-            limit = UDP_BYTES_PLAIN
-        marked = not udp or self._settings.sets_tc
-        response = encoded.message(query, limit, set_tc=marked)
+            response = encoded.response(message, question, form, TCP_BYTES_MAX, True)
         if response[6] << 8 | response[7] < encoded.count:
             counts.truncated += 1
         return response
 
+    def _cached(self, question: bytes) -> EncodedAnswer | None:
+        """Returns the cached answer to a lowercase question, if it is still valid."""
+        entry = self._cache.get(question) or self._negative_cache.get(question)
+        if entry is not None and (
+            entry.revision == _ALWAYS or entry.revision == self._revision(entry.basis)
+        ):
+            return entry.encoded
+        return None
+
     def _revision(self, basis: Dependency) -> Revision:
+        if isinstance(basis, ServiceName):
+            return self._catalog.service_revision(basis)
         if basis is None:
             return self._catalog.revision
         if isinstance(basis, CombinedDependency):
@@ -193,13 +197,40 @@ class Responder:
                 revision = self._revision(each)
                 revisions += revision if isinstance(revision, tuple) else (revision,)
             return tuple(revisions)
-        if isinstance(basis, RemoteDependency):
-            assert self._mirrors is not None
-            local = self._catalog.service_revision(basis.service) if basis.service else 0
-            return local, *(self._mirrors.touch(each).version for each in basis.mirrors)
-        return self._catalog.service_revision(basis)
+        assert self._mirrors is not None
+        local = self._catalog.service_revision(basis.service) if basis.service else 0
+        return local, *(self._mirrors.touch(each).version for each in basis.mirrors)
 
     # ---- cache misses --------------------------------------------------------------------
+
+    def _parse_and_answer(
+        self, message: bytes, client: str, *, may_wait: bool
+    ) -> _Answered | Deferred | bytes | None:
+        """Handles any message. A bytes result is an error response."""
+        query = read_simple(message)
+        is_simple = query is not None
+        if query is None:
+            read = read_query(message)
+            if read is None:
+                self._counts.drops["no question"] += 1
+                return None
+            if isinstance(read, MalformedQuery):
+                self._counts.rcodes[read.rcode] += 1
+                return malformed_response(read)
+            if read.bad_version:
+                return self._error_response(read, Rcode.BADVERS)
+            query = read
+        question = query.question.lower()
+        encoded = self._cached(question)
+        if encoded is not None:
+            self._counts.hits += 1
+        else:
+            built = self._make(query, question, client, may_wait=may_wait)
+            if not isinstance(built, EncodedAnswer):
+                return built
+            encoded = built
+        form = self._forms.add(message, query) if is_simple else QueryForm(query)
+        return _Answered(query.question, form, encoded)
 
     def _make(
         self, query: Query, question: bytes, client: str, *, may_wait: bool

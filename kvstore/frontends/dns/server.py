@@ -17,11 +17,12 @@ from kvstore.frontends.dns.remote_cache import RemoteCache
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.tcp import TcpEndpoint
-from kvstore.frontends.dns.time_budget import BackgroundWorker, TimeBudget
+from kvstore.frontends.dns.time_budget import BackgroundWorker, Scheduler
 from kvstore.frontends.dns.udp import UdpEndpoint
 from kvstore.frontends.federation.datacenters import Datacenters
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
+from kvstore.store.node.busy_polling import cpu_quota
 
 __all__ = ("DnsServer",)
 
@@ -39,14 +40,14 @@ class DnsServer:
     ) -> None:
         self._user = settings.user
         self.counts = DnsCounters()
-        self.budget = TimeBudget()
-        self._worker = BackgroundWorker(self.budget)
+        self.scheduler = Scheduler(cpu_quota())
+        self._worker = BackgroundWorker(self.scheduler)
         self.responder = Responder(settings, catalog, self._worker.run, self.counts, queries)
-        self._tcp = TcpEndpoint(self.responder, self.budget, self.counts)
+        self._tcp = TcpEndpoint(self.responder, self.scheduler, self.counts)
         self._udp: list[UdpEndpoint] = []
         self._mirrors: RemoteCache | None = None
         if datacenters is not None:
-            self._mirrors = RemoteCache(datacenters.remotes, self._worker.run, self.budget.spend)
+            self._mirrors = RemoteCache(datacenters.remotes, self._worker.run, self.scheduler.spend)
             self.responder.enable_remote(datacenters, self._mirrors)
         self._queries = queries
         self._queries_task: asyncio.Task[None] | None = None
@@ -76,7 +77,7 @@ class DnsServer:
             loop = asyncio.get_running_loop()
             self._queries_task = loop.create_task(self._queries.run(), name="prepared queries")
         for each in udp:
-            endpoint = UdpEndpoint(each, self.responder, self.budget, self.counts)
+            endpoint = UdpEndpoint(each, self.responder, self.scheduler, self.counts)
             self._udp.append(endpoint)
             endpoint.start()
         await self._tcp.start(tcp)
@@ -100,7 +101,7 @@ class DnsServer:
         return DnsCollector(
             self.counts,
             lambda: self.responder.cached,
-            lambda: self.budget.spent_s,
+            lambda: self.scheduler.spent_s,
             lambda: len(self._tcp.connections),
             lambda: [each.socket.fileno() for each in self._udp],
             lambda: self._mirrors.watched if self._mirrors is not None else {},

@@ -12,10 +12,10 @@ from typing import cast
 from kvstore.base.listeners import ConnectionListener
 from kvstore.base.request_budget import BufferReservation
 from kvstore.errors import EtcdError
-from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S, TIME_SLICE_S
+from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Responder
-from kvstore.frontends.dns.time_budget import TimeBudget
+from kvstore.frontends.dns.time_budget import Scheduler
 
 __all__ = ("TcpConnection", "TcpEndpoint")
 
@@ -35,14 +35,14 @@ class TcpEndpoint:
     def __init__(
         self,
         responder: Responder,
-        budget: TimeBudget,
+        scheduler: Scheduler,
         counts: DnsCounters,
         *,
         idle_s: float = TCP_IDLE_S,
         connections_max: int = TCP_CONNECTIONS_MAX,
     ) -> None:
         self.responder = responder
-        self.budget = budget
+        self.scheduler = scheduler
         self.counts = counts
         self.connections: dict[TcpConnection, None] = {}
         """Open connections, ordered from least to most recently active."""
@@ -88,8 +88,8 @@ class TcpEndpoint:
 
 
 class TcpConnection(asyncio.Protocol):
-    """A client connection. Reading pauses while the client is not consuming responses or the budget
-    is exhausted."""
+    """A client connection. Reading pauses while the client is not consuming responses or its
+    queries are waiting for a time slice."""
 
     def __init__(self, endpoint: TcpEndpoint) -> None:
         self._endpoint = endpoint
@@ -98,7 +98,6 @@ class TcpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._full = False
         self._reading = True
-        self._scheduled: asyncio.Handle | None = None
         self._deferred = 0
         self._client = ""
         self._eof = False
@@ -121,8 +120,7 @@ class TcpConnection(asyncio.Protocol):
         self._transport = None
         self._buffer.clear()
         self._part.release()
-        if self._scheduled is not None:
-            self._scheduled.cancel()
+        self._endpoint.scheduler.cancel(self._work)
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -137,8 +135,7 @@ class TcpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        if self._scheduled is None:
-            self._work()
+        self._submit()
         if self._transport is not None and (self._buffer or self._part.bytes):
             try:
                 self._part.resize(len(self._buffer))
@@ -149,8 +146,7 @@ class TcpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         # A client that half-closes still gets its responses.
         self._eof = True
-        if self._scheduled is None:
-            self._work()
+        self._submit()
         return True
 
     def pause_writing(self) -> None:
@@ -158,32 +154,33 @@ class TcpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._full = False
-        self._schedule(0.0)
+        self._endpoint.scheduler.defer(self._work)
 
-    def _work(self) -> None:
-        """Processes buffered queries for one time slice."""
-        self._scheduled = None
-        transport = self._transport
-        if transport is None:
-            return
-        endpoint = self._endpoint
-        started = now = perf_counter()
-        wait_s = endpoint.budget.wait_s()
-        processed = 0
-        while not wait_s and not self._full and now - started < TIME_SLICE_S:
-            if transport.is_closing() or self._deferred >= DEFERRED_MAX or not self._process_one():
-                break
-            processed += 1
+    def _submit(self) -> None:
+        if self._has_query():
+            self._endpoint.scheduler.submit(self._work)
+        self._update_transport()
+
+    def _work(self, deadline: float) -> bool:
+        """Processes buffered queries until `deadline`. Returns whether it could process more."""
+        now = started = perf_counter()
+        while self._may_process() and self._process_one():
             previous, now = now, perf_counter()
-            endpoint.counts.observe_latency(now - previous)
-        if processed:
-            endpoint.budget.spend(now - started)
+            self._endpoint.counts.observe_latency(now - previous)
+            if now >= deadline:
+                break
+        if now > started and self._transport is not None:
             self._touch()
-        self._continue(wait_s)
+        self._update_transport()
+        return self._may_process() and self._has_query()
 
-    def _continue(self, wait_s: float) -> None:
-        """Resumes reading if no complete query is buffered, and otherwise schedules another time
-        slice."""
+    def _may_process(self) -> bool:
+        transport = self._transport
+        is_open = transport is not None and not transport.is_closing()
+        return is_open and not self._full and self._deferred < DEFERRED_MAX
+
+    def _update_transport(self) -> None:
+        """Reads only while no complete query is buffered, and closes a finished connection."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -191,22 +188,15 @@ class TcpConnection(asyncio.Protocol):
         if rest == self._reading and not self._eof:
             self._reading = not rest
             (transport.pause_reading if rest else transport.resume_reading)()
-        if rest and not self._full and self._deferred < DEFERRED_MAX:
-            self._schedule(wait_s)
-        elif self._eof and not rest and not self._deferred:
+        if not self._buffer and self._part.bytes:
+            self._part.release()
+        if self._eof and not rest and not self._deferred:
             transport.close()
 
     def _has_query(self) -> bool:
         """Returns whether a complete query is buffered."""
         buffer = self._buffer
         return len(buffer) >= 2 and len(buffer) >= 2 + (buffer[0] << 8 | buffer[1])
-
-    def _schedule(self, wait_s: float) -> None:
-        if self._scheduled is None and self._transport is not None:
-            loop = asyncio.get_running_loop()
-            self._scheduled = (
-                loop.call_later(wait_s, self._work) if wait_s else loop.call_soon(self._work)
-            )
 
     def _process_one(self) -> bool:
         """Processes one query. Returns False if none is complete."""
@@ -246,7 +236,7 @@ class TcpConnection(asyncio.Protocol):
             self._deferred -= 1
             if self._transport is not None:
                 self._respond(message)
-                self._schedule(0.0)
+                self._endpoint.scheduler.defer(self._work)
 
         return retry
 

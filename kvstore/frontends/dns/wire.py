@@ -1,17 +1,22 @@
 """Parses DNS queries and encodes responses.
 
 Nearly all queries are simple: one question and an optional EDNS record. A fast path parses these in
-a few microseconds. Everything else goes to dnspython, and most of it gets an error response.
+a few microseconds. Everything else goes to dnspython, and most of it gets an error response. Apart
+from the ID, the name and the content of EDNS options, a resolver's queries are all alike, so
+`QueryForms` remembers the result of parsing the rest.
 
-An answer is cached as one chunk per record. The parts that vary by client are applied at send time:
-the ID, the case of the name (0x20) and the size limit. Compression pointers refer only to the
-question section, so records can be rotated and truncated at any boundary.
+An answer is cached in wire format. The parts that vary by client are applied at send time: the ID,
+the case of the name (0x20) and the size limit. Compression pointers refer only to the question
+section, so records can be rotated and truncated at any boundary.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from array import array
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
 from math import gcd, prod
 from typing import Final, NamedTuple
 
@@ -19,33 +24,51 @@ import dns.exception
 import dns.message
 from dns.opcode import Opcode
 from dns.rcode import Rcode
-from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
 from kvstore.frontends.dns.answers import DnsAnswer
-from kvstore.frontends.dns.limits import QUERY_BYTES_MAX, UDP_BYTES_PLAIN
+from kvstore.frontends.dns.limits import (
+    QUERY_BYTES_MAX,
+    QUERY_FORMS_MAX,
+    UDP_BYTES_MAX,
+    UDP_BYTES_PLAIN,
+)
 from kvstore.frontends.dns.records import Record
+from kvstore.model.names import ServiceName
 
 __all__ = (
     "EncodedAnswer",
     "MalformedQuery",
     "Query",
+    "QueryForm",
+    "QueryForms",
     "malformed_response",
     "read_simple",
     "read_query",
     "error_response",
 )
 
-_HEAD = struct.Struct(">HHHHHH")
-_FIXED = struct.Struct(">HHLH")
-_QR, _AA, _TC, _RD, _CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0010
-_OPCODE_SHIFT = 11
-_ECHOED_FLAGS = _RD | _CD
+_HEAD: Final = struct.Struct(">HHHHHH")
+_pack_head: Final = struct.Struct(">2sHHHHH").pack
+"""Packs a header whose ID is the first two bytes of the first argument."""
+_pack_fixed: Final = struct.Struct(">HHLH").pack
+"""Packs a record's type, class, TTL and data length."""
+_QR: Final = 0x8000
+_AA: Final = 0x0400
+_TC: Final = 0x0200
+_RD: Final = 0x0100
+_CD: Final = 0x0010
+_OPCODE_SHIFT: Final = 11
+_ECHOED_FLAGS: Final = _RD | _CD
 """Flags copied from the query to the response."""
 _HEAD_BYTES: Final = 12
 _EDNS_BYTES: Final = 11
-_PLAIN_COUNTS = (b"\0\1\0\0\0\0\0\0", b"\0\1\0\0\0\0\0\1")
-_POINTER = 0xC000
+_OPTION_HEAD_BYTES: Final = 4
+_PLAIN_COUNTS: Final = (b"\0\1\0\0\0\0\0\0", b"\0\1\0\0\0\0\0\1")
+_POINTER: Final = 0xC000
+_CLASS_IN: Final = 1
+_SRV: Final = int(RdataType.SRV)
+_OPT: Final = int(RdataType.OPT)
 
 
 class Query(NamedTuple):
@@ -159,170 +182,253 @@ def error_response(query: Query, rcode: Rcode) -> bytes:
     """Builds a non-authoritative error response without records."""
     flags = _QR | query.flags | rcode & 15
     head = _HEAD.pack(query.id, flags, 1, 0, 0, int(query.edns > 0))
-    edns = _edns(rcode, wants_dnssec=query.wants_dnssec) if query.edns else b""
-    return head + query.question + edns
+    return head + query.question + _opt_record(query, rcode)
 
 
-def _edns(rcode: int, *, wants_dnssec: bool) -> bytes:
+def _opt_record(query: Query, rcode: int) -> bytes:
+    """Returns the OPT record of the response to `query`, which is empty without EDNS."""
+    if not query.edns:
+        return b""
     # In an OPT record, the TTL field holds the upper rcode bits, the version and the flags.
-    ttl = rcode >> 4 << 24 | (0x8000 if wants_dnssec else 0)
-    return b"\0" + _FIXED.pack(RdataType.OPT, QUERY_BYTES_MAX, ttl, 0)
+    ttl = rcode >> 4 << 24 | (0x8000 if query.wants_dnssec else 0)
+    return b"\0" + _pack_fixed(_OPT, QUERY_BYTES_MAX, ttl, 0)
 
 
-_EDNS = _edns(0, wants_dnssec=False)
-_EDNS_DNSSEC = _edns(0, wants_dnssec=True)
+class QueryForm:
+    """What a response takes from a query, apart from the ID and the question section."""
+
+    __slots__ = ("flags", "kind", "more_options", "opt", "opt_count", "trailer_bytes", "udp_bytes")
+
+    def __init__(self, query: Query, trailer: bytes = b"") -> None:
+        """`trailer` is the part of a simple query that follows its question section."""
+        self.kind = query.question[-4] << 8 | query.question[-3]
+        self.flags = _QR | _AA | query.flags
+        self.opt = _opt_record(query, 0)
+        self.opt_count = 1 if query.edns else 0
+        self.udp_bytes = min(query.edns, UDP_BYTES_MAX) if query.edns else UDP_BYTES_PLAIN
+        """Maximum size of a response over UDP."""
+        self.trailer_bytes = len(trailer)
+        first_end = _EDNS_BYTES + _OPTION_HEAD_BYTES + int.from_bytes(trailer[13:15], "big")
+        self.more_options = len(trailer) > first_end
+        """Whether the query has more than one EDNS option."""
+
+
+class QueryForms:
+    """The forms of recent simple queries.
+
+    The key is every byte that `read_simple` examines, except the ID, the name and the EDNS options
+    after the first. Queries with different cookies therefore share a form.
+    """
+
+    def __init__(self) -> None:
+        self._forms: dict[bytes, QueryForm] = {}
+
+    def find(self, message: bytes, end: int) -> QueryForm | None:
+        """Returns the form of a message whose valid question section ends at `end`, if it is a
+        simple query of a known form."""
+        form = self._forms.get(message[2:12] + message[end - 4 : end + 15])
+        if form is None or form.trailer_bytes != len(message) - end:
+            return None
+        if form.more_options and not _options_are_valid(message, end + _EDNS_BYTES):
+            return None
+        return form
+
+    def add(self, message: bytes, query: Query) -> QueryForm:
+        """Returns and remembers the form of a message that `read_simple` parsed as `query`."""
+        end = _HEAD_BYTES + len(query.question)
+        form = self.find(message, end)
+        if form is None:
+            if len(self._forms) >= QUERY_FORMS_MAX:
+                self._forms.clear()
+            form = QueryForm(query, message[end:])
+            self._forms[message[2:12] + message[end - 4 : end + 15]] = form
+        return form
+
+
+class _Additional:
+    """The encoded additional records for one name."""
+
+    __slots__ = ("count", "data")
+
+    def __init__(self, chunks: list[bytes]) -> None:
+        self.data = b"".join(chunks)
+        self.count = len(chunks)
+
+
+class _Group:
+    """Encoded records that rotate together. They are stored twice in a row, so that every rotation
+    is one slice."""
+
+    __slots__ = ("additional", "count", "offsets", "ring", "size")
+
+    def __init__(self, chunks: list[bytes], additional: list[_Additional | None]) -> None:
+        self.count = len(chunks)
+        self.ring = b"".join(chunks) * 2
+        self.size = len(self.ring) // 2
+        self.offsets: Sequence[int] = array("I", accumulate(map(len, chunks * 2), initial=0))
+        """The offset of each record in `ring`, and of its end."""
+        self.additional = additional * 2
+        """The additional records of each record in `ring`. Empty if the answer has none."""
 
 
 class EncodedAnswer:
     """An encoded answer shared by all clients with the same query. Its records rotate on each
     use."""
 
+    __slots__ = (
+        "_authority",
+        "_extra_count",
+        "_groups",
+        "_rotation",
+        "_tail",
+        "count",
+        "rcode",
+        "services",
+        "size",
+        "ttl_s",
+    )
+
     def __init__(self, answer: DnsAnswer, name: bytes) -> None:
         """`name` is the query name in wire format, in any case."""
-        self.rcode = answer.rcode
+        self.rcode = int(answer.rcode)
         own = (answer.service,) if answer.service is not None and answer.groups else ()
-        self.services = (*own, *answer.alias_targets)
+        self.services: tuple[ServiceName, ...] = (*own, *answer.alias_targets)
         """The local services whose instances are in the answer."""
-        self.ttl_s = max((each.ttl_s for group in answer.groups for each in group), default=0)
-        suffixes = {name[at:]: _HEAD_BYTES + at for at in _labels(name)}
-        self._groups = [
-            [_encode_record(each, suffixes) for each in group] for group in answer.groups
-        ]
-        self._authority = [_encode_record(each, suffixes) for each in answer.authority]
-        self._extras = _extras(answer, suffixes)
-        self._lengths = prod(map(len, self._groups))
-        self.count = sum(map(len, self._groups))
+        self.ttl_s = 0
+        self.count = 0
         """The number of records in the full answer section."""
-        # Assembled once, in arbitrary order: it gives the total size, and these sections never
-        # rotate.
-        extra = [chunk for chunks in self._additional_of(self._extras) for chunk in chunks]
-        self._extra_count = len(extra)
-        self._tail = b"".join([*self._authority, *extra])
-        self.bytes = len(self._tail) + sum(len(each) for group in self._groups for each in group)
+        self.size = 0
+        """The size of all records in bytes."""
+        self._groups: list[_Group] = []
+        self._authority = _encode(answer.authority, name)
+        by_name = {key: _Additional(_encode(each, name)) for key, each in answer.additional.items()}
+        used: dict[_Additional | None, None] = {}
+        for records in answer.groups:
+            additional = [by_name.get(_target(each)) for each in records] if by_name else []
+            group = _Group(_encode(records, name), additional)
+            self._groups.append(group)
+            self.ttl_s = max(self.ttl_s, *[each.ttl_s for each in records])
+            self.count += group.count
+            self.size += group.size
+            used.update(dict.fromkeys(additional))
+        # In a complete response, the authority and additional sections never rotate.
+        self._tail = b"".join(self._authority)
+        self._extra_count = 0
+        if used:
+            self._tail += b"".join([each.data for each in used if each is not None])
+            self._extra_count = sum([each.count for each in used if each is not None])
+        self.size += len(self._tail)
         self._rotation = 0
 
-    def message(self, query: Query, limit: int, *, set_tc: bool = True) -> bytes:
-        """Returns a complete response of at most `limit` bytes.
+    def response(
+        self, message: bytes, question: bytes, form: QueryForm, limit: int, set_tc: bool
+    ) -> bytes:
+        """Returns the response to `message`, of at most `limit` bytes.
 
-        If records are omitted, TC is set. With `set_tc` false it is not: the client uses the
+        If answer records are omitted, TC is set. With `set_tc` false it is not: the client uses the
         partial answer and gets other records next time.
         """
         rotation = self._rotation
         self._rotation = rotation + 1
-        chunks: list[bytes] = []
+        space = limit - _HEAD_BYTES - len(question) - len(form.opt)
+        if self.size > space:
+            return self._shortened(message, question, form, space, set_tc)
+        records = question
         for group in self._groups:
-            begin = rotation % len(group)
-            chunks += group[begin:]
-            if begin:
-                chunks += group[:begin]
-        remaining = limit - _HEAD_BYTES - len(query.question)
-        if query.edns:
-            remaining -= _EDNS_BYTES
-        if self.bytes > remaining:
-            return self._truncated(query, chunks, remaining, set_tc=set_tc)
-        flags = _QR | _AA | query.flags | self.rcode
-        counts = self.count, len(self._authority), self._extra_count
-        chunks.append(self._tail)
-        return _join(query, flags, counts, chunks)
+            at = group.offsets[rotation % group.count]
+            records += group.ring[at : at + group.size]
+        extra_count = self._extra_count + form.opt_count
+        flags = form.flags | self.rcode
+        head = _pack_head(message, flags, 1, self.count, len(self._authority), extra_count)
+        return b"".join((head, records, self._tail, form.opt))
 
-    def _truncated(
-        self, query: Query, chunks: list[bytes], remaining: int, *, set_tc: bool
+    def _shortened(
+        self, message: bytes, question: bytes, form: QueryForm, space: int, set_tc: bool
     ) -> bytes:
-        """Includes as many records as fit. Sets TC if `set_tc` and an answer record is omitted;
-        records in other sections are optional.
+        """Includes as many records as fit in `space`. Only the omission of an answer record sets
+        TC; records in other sections are optional.
 
         TC is always set if no answer record fits, because an empty answer would mean that there is
         no data.
         """
-        flags = _QR | _AA | query.flags | self.rcode
-        included: list[bytes] = []
-        for chunk in chunks:
-            if len(chunk) > remaining:
-                if set_tc or not included:
+        rotation = self._rotation - 1
+        flags = form.flags | self.rcode
+        chunks = [b"", question]
+        candidates: list[_Additional | None] = []
+        answers = authority = 0
+        for group in self._groups:
+            first = rotation % group.count
+            last, at = first + group.count, group.offsets[first]
+            if group.size > space:
+                last = bisect_right(group.offsets, at + space, first) - 1
+            chunk = group.ring[at : group.offsets[last]]
+            chunks.append(chunk)
+            space -= len(chunk)
+            answers += last - first
+            candidates += group.additional[first:last]
+            if last - first < group.count:
+                self._rotation = rotation + self._step(last - first)
+                if set_tc or not answers:
                     flags |= _TC
-                self._rotation += self._step(len(included)) - 1
+                    candidates = []
                 break
-            remaining -= len(chunk)
-            included.append(chunk)
-        authority = 0
         for chunk in self._authority:
-            if len(chunk) <= remaining:
-                remaining -= len(chunk)
-                included.append(chunk)
+            if len(chunk) <= space:
+                space -= len(chunk)
+                chunks.append(chunk)
                 authority += 1
-        answers = len(included) - authority
-        additional = 0
-        for extra in self._additional_of(included[:answers]) if not flags & _TC else ():
-            size = sum(map(len, extra))
-            if size > remaining:
-                break
-            remaining -= size
-            included += extra
-            additional += len(extra)
-        return _join(query, flags, (answers, authority, additional), included)
+        extra_count = form.opt_count
+        included: set[_Additional] = set()
+        for extra in candidates:
+            if extra is not None and extra not in included:
+                space -= len(extra.data)
+                if space < 0:
+                    break
+                included.add(extra)
+                chunks.append(extra.data)
+                extra_count += extra.count
+        chunks[0] = _pack_head(message, flags, 1, answers, authority, extra_count)
+        chunks.append(form.opt)
+        return b"".join(chunks)
 
     def _step(self, included: int) -> int:
-        """Returns the rotation step after a truncated response with `included` records.
+        """Returns the rotation step after a response with only `included` records of a group.
 
         The next response starts at the truncation point, or slightly earlier if that is needed for
         every record to come first equally often.
         """
-        for group in self._groups:
-            if included < len(group):
-                break
-            included -= len(group)
+        lengths = prod([group.count for group in self._groups])
         step = max(included, 1)
-        while gcd(step, self._lengths) != 1:
+        while gcd(step, lengths) != 1:
             step -= 1
         return step
 
-    def _additional_of(self, chunks: list[bytes] | dict[bytes, list[bytes]]) -> list[list[bytes]]:
-        """Returns the distinct additional records for the given answer records."""
-        found = {id(extra): extra for each in chunks if (extra := self._extras.get(each))}
-        return list(found.values())
+
+def _target(record: Record) -> bytes:
+    """Returns the key of a record's additional records."""
+    return record.data[6:] if record.type == _SRV else record.data
 
 
-def _join(query: Query, flags: int, counts: tuple[int, int, int], chunks: list[bytes]) -> bytes:
-    answers, authority, additional = counts
-    if query.edns:
-        chunks.append(_EDNS_DNSSEC if query.wants_dnssec else _EDNS)
-        additional += 1
-    head = _HEAD.pack(query.id, flags, 1, answers, authority, additional)
-    return b"".join((head, query.question, *chunks))
+def _encode(records: list[Record], name: bytes) -> list[bytes]:
+    """Encodes the records of a response to a query for `name`."""
+    return [
+        (b"\xc0\x0c" if owner == name else _compressed(owner, name))
+        + _pack_fixed(kind, _CLASS_IN, ttl_s, len(data))
+        + data
+        for owner, kind, ttl_s, data in records
+    ]
 
 
-def _labels(name: bytes) -> Iterator[int]:
-    """Yields the offset of each label in a name, excluding the root."""
-    at = 0
-    while name[at]:
-        yield at
-        at += name[at] + 1
-
-
-def _encode_record(record: Record, suffixes: dict[bytes, int]) -> bytes:
-    """Encodes a record, compressing any suffix that its owner shares with the query name."""
-    owner = record.owner
-    for at in _labels(owner):
-        found = suffixes.get(owner[at:])
-        if found is not None:
-            owner = owner[:at] + (_POINTER | found).to_bytes(2, "big")
-            break
-    fixed = _FIXED.pack(record.type, RdataClass.IN, record.ttl_s, len(record.data))
-    return owner + fixed + record.data
-
-
-def _extras(answer: DnsAnswer, suffixes: dict[bytes, int]) -> dict[bytes, list[bytes]]:
-    """Maps each encoded answer record to its additional records."""
-    if not answer.additional:
-        return {}
-    encoded = {
-        target: [_encode_record(each, suffixes) for each in found]
-        for target, found in answer.additional.items()
-    }
-    extras: dict[bytes, list[bytes]] = {}
-    for group in answer.groups:
-        for record in group:
-            target = record.data[6:] if record.type == RdataType.SRV else record.data
-            if target in encoded:
-                extras[_encode_record(record, suffixes)] = encoded[target]
-    return extras
+def _compressed(owner: bytes, name: bytes) -> bytes:
+    """Replaces the longest suffix that `owner` shares with the query name by a pointer."""
+    at = in_name = 0
+    while owner[at] and name[in_name]:
+        # Skip a label of the longer remainder, until both are the same.
+        excess = len(owner) - at - len(name) + in_name
+        if not excess and owner[at:] == name[in_name:]:
+            return owner[:at] + (_POINTER | _HEAD_BYTES + in_name).to_bytes(2, "big")
+        if excess >= 0:
+            at += owner[at] + 1
+        if excess <= 0:
+            in_name += name[in_name] + 1
+    return owner

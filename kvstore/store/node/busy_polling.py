@@ -21,17 +21,22 @@ from pathlib import Path
 
 from kvstore.store.node.limits import BUSY_POLL_BACKOFF_S, BUSY_POLL_WINDOW_S, CPU_CONTENTION_S
 
-__all__ = ("BusyPolling", "has_cpu_quota")
+__all__ = ("BusyPolling", "cpu_quota", "has_cpu_quota")
+
+
+def cpu_quota(root: Path = Path("/")) -> float | None:
+    """Returns this process's CPU quota in CPUs (cgroup v2: cpu.max), or None if it has none."""
+    try:
+        own = (root / "proc/self/cgroup").read_text().split("::", 1)[1].strip()
+        quota, period = (root / "sys/fs/cgroup" / own.lstrip("/") / "cpu.max").read_text().split()
+        return None if quota == "max" else int(quota) / int(period)
+    except (OSError, IndexError, ValueError):
+        return None
 
 
 def has_cpu_quota(root: Path = Path("/")) -> bool:
-    """Returns whether this process has a CPU quota (cgroup v2: cpu.max)."""
-    try:
-        own = (root / "proc/self/cgroup").read_text().split("::", 1)[1].strip()
-        quota = (root / "sys/fs/cgroup" / own.lstrip("/") / "cpu.max").read_text()
-    except (OSError, IndexError):
-        return False
-    return not quota.startswith("max")
+    """Returns whether this process has a CPU quota."""
+    return cpu_quota(root) is not None
 
 
 class BusyPolling:

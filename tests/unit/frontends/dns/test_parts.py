@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
-from collections.abc import Iterator
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -24,13 +22,11 @@ from kvstore.frontends.dns.names import (
 from kvstore.frontends.dns.records import address
 from kvstore.frontends.dns.responder import Deferred
 from kvstore.frontends.dns.settings import BadZoneError, make_settings
-from kvstore.frontends.dns.time_budget import BackgroundWorker, TimeBudget
 from kvstore.frontends.dns.wire import EncodedAnswer
 from kvstore.model.instances import encode
 from kvstore.model.names import InstanceName
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
-from tests.unit.store.node.on_loop import on_loop
 
 
 def kept(size: int = 1) -> CacheEntry:
@@ -64,53 +60,6 @@ def test_nonexistent_names_do_not_evict_answers() -> None:
     desk.query(NAME)
     assert desk.counts.hits == hits + 1
     assert desk.responder.cached == 301
-
-
-def test_the_budget_gives_a_fifth_of_every_second() -> None:
-    now = [0.0]
-    budget = TimeBudget(lambda: now[0])
-    worked: list[float] = []
-    while now[0] < 10:
-        wait_s = budget.wait_s()
-        if wait_s:
-            now[0] += wait_s
-            continue
-        now[0] += 0.002
-        worked.append(now[0])
-        budget.spend(0.002)
-    for begin in (0.0, 0.5, 3.3, 8.9):
-        assert sum(0.002 for at in worked if begin <= at < begin + 1) <= 0.2
-    assert budget.spent_s > 1.7
-
-
-@on_loop
-async def test_background_jobs_yield_to_event_loop() -> None:
-    budget = TimeBudget()
-    worker = BackgroundWorker(budget)
-    done = asyncio.Event()
-
-    def work() -> Iterator[None]:
-        for _ in range(300):
-            sum(range(20_000))  # a fraction of a millisecond
-            yield
-        done.set()
-
-    def broken() -> Iterator[None]:
-        yield
-        raise ZeroDivisionError
-
-    loop = asyncio.get_running_loop()
-    worker.run(broken())
-    worker.run(work())
-    started, longest = loop.time(), 0.0
-    while not done.is_set():
-        before = loop.time()
-        await asyncio.sleep(0)
-        longest = max(longest, loop.time() - before)
-    assert budget.spent_s < 0.25 * (loop.time() - started) + 0.1
-    assert longest < 0.5
-    worker.run(work())
-    worker.stop()
 
 
 def test_reverse_index_stays_in_sync() -> None:

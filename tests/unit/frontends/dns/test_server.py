@@ -24,7 +24,7 @@ from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.frontends.dns.tcp import TcpEndpoint
-from kvstore.frontends.dns.time_budget import TimeBudget
+from kvstore.frontends.dns.time_budget import Scheduler
 from kvstore.model.instances import Reason, Status, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.server.dns import bind_dns
@@ -174,7 +174,7 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
     fake = many(1)
     counts = DnsCounters()
     responder = Responder(SETTINGS, fake, lambda _work: None, counts)  # type: ignore[arg-type]
-    endpoint = TcpEndpoint(responder, TimeBudget(), counts, idle_s=1.0, connections_max=2)
+    endpoint = TcpEndpoint(responder, Scheduler(), counts, idle_s=1.0, connections_max=2)
     bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
     await endpoint.start(bound.tcp)
     where = bound.tcp[0].getsockname()
@@ -219,27 +219,27 @@ async def test_large_unparsed_service_is_served() -> None:
 async def test_queries_wait_while_budget_is_exhausted() -> None:
     async with serve_dns(many(1)) as client:
         started = time.perf_counter()
-        client.server.budget.spend(0.06)
+        client.server.scheduler.spend(0.06)
         await client.udp()
         assert time.perf_counter() - started > 0.2
         started = time.perf_counter()
-        client.server.budget.spend(0.06)
+        client.server.scheduler.spend(0.06)
         await client.tcp()
         assert time.perf_counter() - started > 0.2
 
 
 @on_loop
-async def test_flood_cannot_exceed_event_loop_share() -> None:
+async def test_flood_cannot_exceed_its_share_of_a_busy_event_loop() -> None:
     async with serve_dns(many(5)) as client:
-        message = query()
+        message, scheduler = query(), client.server.scheduler
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.connect((client.host, client.port))
             sender.setblocking(False)
-            started, before = time.perf_counter(), client.server.budget.spent_s
+            started, before = time.perf_counter(), scheduler.spent_s
 
             def leaves_most() -> bool:
                 took_s = time.perf_counter() - started
-                return took_s > 1.0 and client.server.budget.spent_s - before < 0.2 * took_s + 0.1
+                return took_s > 0.5 and scheduler.spent_s - before < 0.2 * took_s + 0.05
 
             # A process stall during a query is charged too, so allow time to make up for it.
             while not leaves_most():

@@ -16,7 +16,14 @@ from kvstore.frontends.dns.answers import DnsAnswer
 from kvstore.frontends.dns.limits import TCP_BYTES_MAX
 from kvstore.frontends.dns.names import wire_name
 from kvstore.frontends.dns.records import address, srv, txt
-from kvstore.frontends.dns.wire import EncodedAnswer, MalformedQuery, Query, read_query, read_simple
+from kvstore.frontends.dns.wire import (
+    EncodedAnswer,
+    MalformedQuery,
+    Query,
+    QueryForm,
+    read_query,
+    read_simple,
+)
 from kvstore.model.instances import Status
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
@@ -303,8 +310,9 @@ def test_truncated_response_is_always_valid(
     response.additional[target] = [address(target, 1, b"\x0a\0\0\1")]
     requested = Query(9, 0x100, name + b"\0\xff\0\1", len(name), 1232 if edns else 0, False)
     finished = EncodedAnswer(response, name)
+    parts = b"\0\x09", requested.question, QueryForm(requested)
     for _ in range(turns + 1):
-        wire = finished.message(requested, limit)
+        wire = finished.response(*parts, limit, True)
         assert len(wire) <= limit
         read = dns.message.from_wire(wire)
         count = sum(map(len, read.answer))
@@ -312,6 +320,6 @@ def test_truncated_response_is_always_valid(
         assert bool(read.flags & dns.flags.TC) == (count < total)
         assert count <= total
         assert (read.edns == 0) == edns
-    whole = dns.message.from_wire(finished.message(requested, TCP_BYTES_MAX))
+    whole = dns.message.from_wire(finished.response(*parts, TCP_BYTES_MAX, True))
     assert sum(map(len, whole.answer)) == total
     assert [str(each) for each in whole.additional] == ["10-0-0-1.pay.kv. 1 IN A 10.0.0.1"]
