@@ -1,18 +1,22 @@
-"""Measures the DNS throughput of one member, for one hot name and for many distinct names.
+"""Measures one member's DNS throughput, and what a flood of queries costs other clients.
 
     python -m benchmarks.dns                        # all measurements
     python -m benchmarks.dns hot --seconds 10
 
 This process keeps a fixed window of queries in flight against a server process. A query without a
-response after half a second counts as lost. The CPU time is the server's. DNS is limited to a fifth
-of the server's event loop, so the results reflect that share. `cold` queries each name once;
-`names` cycles through all of them.
+response after half a second counts as lost. The CPU time is the server's, and is the figure to
+compare: this client is slower than the server. `cold` queries each name once; `names` cycles
+through all of them; `flood` overflows the server's queue.
+
+`isolation` floods the leader of three members from another process, with each kind of query in
+`FLOODS`, and reports the latency of puts and lease renewals and the number of elections.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import os
 import random
 import selectors
@@ -20,21 +24,34 @@ import socket
 import statistics
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import dns.message
 import grpc
 
+from kvstore.client import Client
 from kvstore.pb import rpc_pb2
-from tests.support.servers import Server, make_cluster
+from tests.support.servers import Server, free_ports, make_cluster
 
 NAMES = 10_000
 WINDOW = 64
 LOST_S = 0.5
 HOT_INSTANCES = 5
+LARGE_INSTANCES = 500
 PUTS_PER_TXN = 64
+FLOODS = {
+    "none": "",
+    "cached": "hot.default.svc.kv.local",
+    "unknown names": "########.default.svc.kv.local",
+    "scans of 500 instances": "########.large.service.consul",
+    "scans of all services": "########.svc.kv.local",
+}
+"""The name that each flood queries. `########` is different every time, which defeats the cache."""
 
 
 def cpu_s(server: Server) -> float:
@@ -44,8 +61,9 @@ def cpu_s(server: Server) -> float:
 
 
 def fill(server: Server) -> None:
-    """Writes one service with a few instances and many with one each, through the etcd API."""
+    """Writes a small service, a large one and many with one instance, through the etcd API."""
     instances = [("hot", number) for number in range(HOT_INSTANCES)]
+    instances += [("large", number) for number in range(LARGE_INSTANCES)]
     instances += [(f"service-{number}", 0) for number in range(NAMES)]
     with grpc.insecure_channel(server.endpoint) as channel, ThreadPoolExecutor(8) as pool:
         put = channel.unary_unary(
@@ -57,7 +75,8 @@ def fill(server: Server) -> None:
         def write(some: Sequence[tuple[str, int]]) -> None:
             request = rpc_pb2.TxnRequest()
             for service, number in some:
-                value = {"address": f"10.0.0.{number + 1}", "port": 8080, "ttl_s": 30}
+                address = f"10.0.{number // 250}.{number % 250 + 1}"
+                value = {"address": address, "port": 8080, "ttl_s": 30}
                 one = request.success.add().request_put
                 one.key = f"/kvstore/services/default/{service}/{service}-{number}".encode()
                 one.value = json.dumps(value).encode()
@@ -146,12 +165,96 @@ def forever(messages: Sequence[bytes]) -> Iterator[bytes]:
         yield from messages
 
 
+def send_flood(port: int, name: str) -> None:
+    """Sends up to 200,000 queries per second and ignores the responses."""
+    before, marker, rest = dns.message.make_query(name, "A").to_wire().partition(b"########")
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.connect(("127.0.0.1", port))
+        for number in range(10**8):
+            sock.send(before + b"%08d" % number + rest if marker else before)
+            if not number % 200:
+                time.sleep(0.001)
+
+
+@contextmanager
+def flooding(port: int, name: str) -> Iterator[None]:
+    if not name:
+        yield
+        return
+    sender = multiprocessing.get_context("spawn").Process(target=send_flood, args=(port, name))
+    sender.start()
+    try:
+        yield
+    finally:
+        sender.kill()
+        sender.join()
+
+
+def metric(server: Server, name: str) -> float:
+    """Returns the sum of a metric's samples."""
+    with urllib.request.urlopen(f"{server.http}/metrics", timeout=10) as response:
+        lines = response.read().decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+
+def latencies(calls: dict[str, Callable[[], object]], seconds: float) -> str:
+    """Makes each call in turn, 5 ms apart, and describes their latencies."""
+    took_ms: dict[str, list[float]] = {name: [] for name in calls}
+    is_over = after(seconds)
+    while not is_over():
+        for name, call in calls.items():
+            began = time.perf_counter()
+            call()
+            took_ms[name].append(1000 * (time.perf_counter() - began))
+            time.sleep(0.005)
+    return "; ".join(
+        f"{name} median {statistics.median(each):.1f} ms, "
+        f"p99 {sorted(each)[int(0.99 * len(each))]:.1f} ms"
+        for name, each in took_ms.items()
+    )
+
+
+def measure_isolation(directory: Path, seconds: float) -> None:
+    cluster, ports = make_cluster(directory, size=3), free_ports(3)
+    for server, port in zip(cluster.servers, ports, strict=True):
+        server.extra = (f"--listen-dns=127.0.0.1:{port}",)
+    with cluster:
+        fill(cluster.servers[0])
+        (leader,) = [each for each in cluster.servers if metric(each, "etcd_server_is_leader")]
+        port = ports[cluster.servers.index(leader)]
+        answers = partial(metric, leader, "kvstore_dns_answers_total")
+        with Client(leader.endpoint) as client:
+            lease = client.lease_grant(600)
+            calls: dict[str, Callable[[], object]] = {
+                "put": partial(client.put, "key", "value"),
+                "renewal": partial(client.keep_alive_once, lease.id),
+            }
+            for label, name in FLOODS.items():
+                term, idle = client.status().raft_term, answers()
+                with flooding(port, name):
+                    while name and answers() == idle:
+                        time.sleep(0.1)
+                    before = answers()
+                    line = latencies(calls, seconds)
+                    rate = (answers() - before) / seconds
+                elections = client.status().raft_term - term
+                print(
+                    f"{label:22} {rate:6.0f} queries/s; {line}; {elections} elections", flush=True
+                )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("what", nargs="*", default=["hot", "cold", "names", "flood"])
+    parser.add_argument("what", nargs="*", default=["hot", "cold", "names", "flood", "isolation"])
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--window", type=int, default=WINDOW)
     options = parser.parse_args()
+    if "isolation" in options.what:
+        options.what.remove("isolation")
+        with tempfile.TemporaryDirectory() as directory:
+            measure_isolation(Path(directory), options.seconds)
+    if not options.what:
+        return
     with tempfile.TemporaryDirectory() as directory:
         port = random.randrange(32_100, 32_700)
         flags = [f"--listen-dns=127.0.0.1:{port}", "--unsafe-no-fsync"]

@@ -23,18 +23,21 @@ Lookup = Callable[[bytes, int], DnsAnswer | None]
 this server's zones."""
 
 _ADDRESS_TYPES = (RdataType.A, RdataType.AAAA)
+_CNAME, _SRV = RdataType.CNAME, RdataType.SRV
 _SRV_TARGET_OFFSET = 6
 
 
 def follow_aliases(answer: DnsAnswer, name: bytes, kind: int, lookup: Lookup) -> None:
     """Adds the addresses of the host names in `answer`, the result for `name` and `kind`."""
+    if not answer.groups:
+        return
     follower = _Follower(answer, lookup)
     added = 0
     for record in [each for group in answer.groups for each in group]:
-        if record.type == RdataType.CNAME and kind != RdataType.CNAME:
+        if record.type == _CNAME and kind != _CNAME:
             kinds = _ADDRESS_TYPES if kind == RdataType.ANY else (kind,)
             answer.groups += follower.chain(record.data, kinds, record.ttl_s, {name})
-        elif record.type == RdataType.SRV and added < ALIAS_RECORDS_MAX:
+        elif record.type == _SRV and added < ALIAS_RECORDS_MAX:
             target = record.data[_SRV_TARGET_OFFSET:]
             if target not in answer.additional:
                 groups = follower.chain(target, _ADDRESS_TYPES, record.ttl_s, set())
@@ -63,7 +66,7 @@ class _Follower:
                 return
             seen.add(target)
             groups = [group for kind in kinds for group in self._groups(target, kind)]
-            addresses = [group for group in groups if group[0].type != RdataType.CNAME]
+            addresses = [group for group in groups if group[0].type != _CNAME]
             for group in addresses or groups[:1]:
                 yield [each._replace(ttl_s=min(each.ttl_s, ttl_s)) for each in group]
             if addresses or not groups:

@@ -32,7 +32,11 @@ from kvstore.frontends.dns.consul_fields import (
     node_target,
     srv_weight,
 )
-from kvstore.frontends.dns.dependencies import Dependency, NodesDependency, PreparedQueryDependency
+from kvstore.frontends.dns.dependencies import (
+    Dependency,
+    NamedNodesDependency,
+    PreparedQueryDependency,
+)
 from kvstore.frontends.dns.limits import (
     ANSWER_INSTANCES_MAX,
     NAME_BYTES_MAX,
@@ -329,8 +333,9 @@ class AnswerBuilder:
         instances: list[Instance] = []
         matches = _predicate(parsed, service)
         for instance in service.instances():
-            drains = drains or instance.status is Status.DRAINING
-            if instance.routable and matches(instance):
+            if not instance.routable:
+                drains = drains or instance.status is Status.DRAINING
+            elif matches(instance):
                 instances.append(instance)
         instances = _subset(list(routable(instances)), rotation)
         return _Selection(instances, 0 if drains else self._ttl_s(instances))
@@ -382,9 +387,10 @@ class AnswerBuilder:
             # As in Consul, addresses of the other family do not hide a host name.
             near, far = ([each for each in group if each.type == kind] for group in (near, far))
         if near or far:
-            close = _distinct(near)
+            close = dict.fromkeys(near)
             _add(answer, kind, close)
-            _add(answer, kind, [each for each in _distinct(far) if each not in set(close)])
+            if far:
+                _add(answer, kind, [each for each in _distinct(far) if each not in close])
         elif hosts:
             hosts = list(dict.fromkeys(hosts))
             alias = records.name_record(owner, CNAME, found.ttl_s, hosts[rotation % len(hosts)])
@@ -403,9 +409,9 @@ class AnswerBuilder:
         near: list[Record] = []
         far: list[Record] = []
         ttl_s = found.ttl_s
+        is_named = parsed.target is NameKind.PORT
         for instance in found.instances:
-            own = instance.ports[parsed.detail] if parsed.target is NameKind.PORT else instance.port
-            port = fixed_port or own
+            port = fixed_port or (instance.ports[parsed.detail] if is_named else instance.port)
             if not port and parsed.zone.kind is not ZoneKind.CONSUL:
                 continue
             address = self._address(answer, instance, owner, SRV)
@@ -434,10 +440,11 @@ class AnswerBuilder:
         is_owner = packed_address(address) is None and host_wire(address.lower()) == owner
         if not is_owner and not inherits_address(instance, address, kind):
             return address
-        if not isinstance(answer.basis, NodesDependency):
-            answer.basis = NodesDependency(answer.basis)
-        node = self._services.node(node_of(instance).lower())
-        return node_address(node, kind) or node_address_of(instance)
+        if not isinstance(answer.basis, NamedNodesDependency):
+            answer.basis = NamedNodesDependency(answer.basis)
+        node = node_of(instance).lower()
+        answer.basis.names.append(node)
+        return node_address(self._services.node(node), kind) or node_address_of(instance)
 
     def _priority(self, instance: Instance, node: str) -> int:
         if node:
@@ -513,7 +520,7 @@ class AnswerBuilder:
         return wire
 
 
-def _add(answer: DnsAnswer, kind: int, group: list[Record]) -> None:
+def _add(answer: DnsAnswer, kind: int, group: Iterable[Record]) -> None:
     """Adds the records in `group` that match the query type."""
     matching = [each for each in group if kind in (each.type, ANY)]
     if matching:

@@ -37,7 +37,7 @@ def instance_address(instance: Instance, kind: int) -> str:
     """Returns an instance's address for a query type, preferring a tagged address."""
     more = consul_data(instance).get("more")
     tagged = more.get("TaggedAddresses") if isinstance(more, dict) else None
-    return _tagged_address(tagged, kind) or instance.address
+    return (tagged and _tagged_address(tagged, kind)) or instance.address
 
 
 def inherits_address(instance: Instance, address: str, kind: int) -> bool:
@@ -70,9 +70,10 @@ def node_target(zone: Zone, instance: Instance, address: str) -> bytes | None:
 
 def srv_weight(instance: Instance) -> int:
     """Returns an instance's weight. Consul services have a separate weight in the warning state."""
-    if consul_status(instance.status) == "critical":  # a prepared query ignores the failing check
+    status = instance.status
+    if consul_status(status) == "critical":  # a prepared query ignores the failing check
         return 0
-    if instance.status is Status.DEGRADED and (fields := consul_data(instance)):
+    if status is Status.DEGRADED and (fields := consul_data(instance)):
         warning = fields.get("warning", 1)
         if type(warning) is int:
             return min(max(warning, 0), WEIGHT_MAX)

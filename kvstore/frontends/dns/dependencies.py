@@ -7,8 +7,15 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from kvstore.frontends.dns.remote_cache import RemoteDependency
     from kvstore.model.names import ServiceName
+    from kvstore.registry.catalog import Catalog
 
-__all__ = ("CombinedDependency", "Dependency", "NodesDependency", "PreparedQueryDependency")
+__all__ = (
+    "CombinedDependency",
+    "Dependency",
+    "NamedNodesDependency",
+    "NodesDependency",
+    "PreparedQueryDependency",
+)
 
 Dependency: TypeAlias = "ServiceName | RemoteDependency | CombinedDependency | None"
 """None means the whole store."""
@@ -30,6 +37,30 @@ class PreparedQueryDependency(CombinedDependency):
 
 
 class NodesDependency(CombinedDependency):
-    """Marks an answer as depending on the Consul node records, in addition to `rest`."""
+    """Marks an answer as depending on all Consul node records, in addition to `rest`."""
 
     __slots__ = ()
+
+
+class NamedNodesDependency(CombinedDependency):
+    """Marks an answer as depending on the records of some Consul nodes, in addition to `rest`."""
+
+    __slots__ = ("_checked_at", "_records", "_version", "names")
+
+    def __init__(self, *rest: Dependency) -> None:
+        super().__init__(*rest)
+        self.names: list[str] = []
+        """The lowercase node names, complete before the first call of `version`."""
+        self._records: list[tuple[bytes, bytes] | None] = []
+        self._checked_at: int | None = None
+        self._version = 0
+
+    def version(self, catalog: Catalog) -> int:
+        """Returns a number that increases if one of the records has changed since the last call."""
+        if self._checked_at != catalog.nodes_version:
+            self._checked_at = catalog.nodes_version
+            records = list(map(catalog.nodes.get, self.names))
+            if records != self._records:
+                self._records = records
+                self._version += 1
+        return self._version

@@ -19,6 +19,7 @@ _SRV = struct.Struct(">HHH")
 _SOA = struct.Struct(">IIIII")
 _STRING_BYTES_MAX: Final = 255
 _HOUR_S: Final = 3_600
+_A, _AAAA, _SRV_TYPE = RdataType.A, RdataType.AAAA, RdataType.SRV
 
 
 class Record(NamedTuple):
@@ -33,12 +34,12 @@ class Record(NamedTuple):
 
 def address(owner: bytes, ttl_s: int, packed: bytes) -> Record:
     """Builds an A or AAAA record."""
-    return Record(owner, RdataType.A if len(packed) == 4 else RdataType.AAAA, ttl_s, packed)
+    return Record(owner, _A if len(packed) == 4 else _AAAA, ttl_s, packed)
 
 
 def srv(owner: bytes, ttl_s: int, priority: int, weight: int, port: int, target: bytes) -> Record:
     """Builds an SRV record (RFC 2782)."""
-    return Record(owner, RdataType.SRV, ttl_s, _SRV.pack(priority, weight, port) + target)
+    return Record(owner, _SRV_TYPE, ttl_s, _SRV.pack(priority, weight, port) + target)
 
 
 def name_record(owner: bytes, kind: RdataType, ttl_s: int, target: bytes) -> Record:

@@ -16,6 +16,7 @@ from kvstore.frontends.dns.cache import CacheEntry, ResponseCache, Revision
 from kvstore.frontends.dns.dependencies import (
     CombinedDependency,
     Dependency,
+    NamedNodesDependency,
     NodesDependency,
     PreparedQueryDependency,
 )
@@ -189,7 +190,9 @@ class Responder:
             return self._catalog.revision
         if isinstance(basis, CombinedDependency):
             revisions: list[int] = []
-            if isinstance(basis, NodesDependency):
+            if isinstance(basis, NamedNodesDependency):
+                revisions.append(basis.version(self._catalog))
+            elif isinstance(basis, NodesDependency):
                 revisions.append(self._catalog.nodes_version)
             elif isinstance(basis, PreparedQueryDependency) and self._queries is not None:
                 revisions.append(self._queries.version)

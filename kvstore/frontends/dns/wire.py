@@ -300,12 +300,15 @@ class EncodedAnswer:
         self.size = 0
         """The size of all records in bytes."""
         self._groups: list[_Group] = []
-        self._authority = _encode(answer.authority, name)
-        by_name = {key: _Additional(_encode(each, name)) for key, each in answer.additional.items()}
+        names = _pointers(name)
+        self._authority = _encode(answer.authority, names)
+        by_name = {
+            key: _Additional(_encode(each, names)) for key, each in answer.additional.items()
+        }
         used: dict[_Additional | None, None] = {}
         for records in answer.groups:
             additional = [by_name.get(_target(each)) for each in records] if by_name else []
-            group = _Group(_encode(records, name), additional)
+            group = _Group(_encode(records, names), additional)
             self._groups.append(group)
             self.ttl_s = max(self.ttl_s, *[each.ttl_s for each in records])
             self.count += group.count
@@ -409,26 +412,28 @@ def _target(record: Record) -> bytes:
     return record.data[6:] if record.type == _SRV else record.data
 
 
-def _encode(records: list[Record], name: bytes) -> list[bytes]:
-    """Encodes the records of a response to a query for `name`."""
+def _encode(records: list[Record], names: dict[bytes, bytes]) -> list[bytes]:
+    """Encodes records. `names` is the result of `_pointers`."""
     return [
-        (b"\xc0\x0c" if owner == name else _compressed(owner, name))
-        + _pack_fixed(kind, _CLASS_IN, ttl_s, len(data))
-        + data
+        _compressed(owner, names) + _pack_fixed(kind, _CLASS_IN, ttl_s, len(data)) + data
         for owner, kind, ttl_s, data in records
     ]
 
 
-def _compressed(owner: bytes, name: bytes) -> bytes:
-    """Replaces the longest suffix that `owner` shares with the query name by a pointer."""
-    at = in_name = 0
-    while owner[at] and name[in_name]:
-        # Skip a label of the longer remainder, until both are the same.
-        excess = len(owner) - at - len(name) + in_name
-        if not excess and owner[at:] == name[in_name:]:
-            return owner[:at] + (_POINTER | _HEAD_BYTES + in_name).to_bytes(2, "big")
-        if excess >= 0:
-            at += owner[at] + 1
-        if excess <= 0:
-            in_name += name[in_name] + 1
-    return owner
+def _pointers(name: bytes) -> dict[bytes, bytes]:
+    """Maps each suffix of the query name to its compressed form."""
+    names = {b"\0": b"\0"}
+    at = 0
+    while length := name[at]:
+        names[name[at:]] = (_POINTER | _HEAD_BYTES + at).to_bytes(2, "big")
+        at += length + 1
+    return names
+
+
+def _compressed(name: bytes, names: dict[bytes, bytes]) -> bytes:
+    """Returns the compressed form of a name, and adds it to `names`."""
+    found = names.get(name)
+    if found is None:
+        parent = name[0] + 1
+        found = names[name] = name[:parent] + _compressed(name[parent:], names)
+    return found
