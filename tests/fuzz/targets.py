@@ -2,7 +2,8 @@
 
 - Data directory: `on_disk`, `znodes`, `command_line` (`kvstore check`)
 - Peers: `peer_protocol`
-- Clients: `grpc_methods`, `client_port`, `real_member`, and one module per other protocol
+- Clients: `grpc_methods`, `client_port`, `http_fast_path`, `real_member`, and one module per
+  other protocol
 - Operators: `configuration`, `kubeconfig`, `backups`, `command_line`, `mesh`, `mesh_translation`
 - Server responses to the client: `client_side`
 - Health check responses: `health_responses`
@@ -25,6 +26,7 @@ from tests.fuzz import (
     gateway_quotas,
     grpc_methods,
     health_responses,
+    http_fast_path,
     issuer_responses,
     json_api,
     kubeconfig,
@@ -54,6 +56,7 @@ TARGETS: tuple[Target, ...] = (
     *grpc_methods.TARGETS,
     *real_member.TARGETS,
     *client_port.TARGETS,
+    *http_fast_path.TARGETS,
     *dns_queries.TARGETS,
     *xds_requests.TARGETS,
     *gateway_quotas.TARGETS,

@@ -48,6 +48,7 @@ class Frontends:
         self.session = session
         self.urls: dict[str, str] = {}
         self.apis: dict[str, GrpcApi] = {}
+        self.servers: dict[str, HttpServer] = {}
 
     async def request(
         self, method: str, path: str, *, member: str = "", **options: Any
@@ -98,6 +99,7 @@ async def http_frontends(
                 await server.start([listener])
                 frontends.urls[name] = f"http://127.0.0.1:{listener.getsockname()[1]}"
                 frontends.apis[name] = api
+                frontends.servers[name] = server
             yield frontends
         finally:
             for server in servers:

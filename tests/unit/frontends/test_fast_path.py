@@ -1,0 +1,242 @@
+"""Tests the HTTP fast path on in-memory connections, with aiohttp alone as the reference."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from kvstore.frontends.http import fast_path_limits as limits
+from kvstore.frontends.http import server
+from kvstore.server.tracing.http_requests import tracing_middleware
+from kvstore.server.tracing.requests import Sampler
+from tests.fuzz.sockets import FakeSocket, settle
+from tests.support.fast_path import Site, get, responses_in, serving_site
+from tests.unit.store.node.nodes import until
+from tests.unit.store.node.on_loop import on_loop
+
+VALUE = get("/value")
+BLOCKING = get("/value?index=1", "Token: good")
+PUT = b"PUT /echo HTTP/1.1\r\nHost: ok\r\n"
+AS_BODY = b"Content-Length: %d\r\n\r\n%b" % (len(VALUE), VALUE)
+USUAL = (
+    *(VALUE,) * 5,
+    get("/value", "Accept-Encoding: gzip", "Token: good"),
+    get("/value", "Token: bad"),
+    get("/value", "X-Request-Id: 1"),
+    get("/value?index=999999"),
+    get("/value?large"),
+    get("/value", host="other"),
+    get("/missing"),
+    b"HEAD" + VALUE[3:],
+    VALUE[:-2] + AS_BODY,
+    PUT + AS_BODY,
+    PUT.replace(b"echo", b"ignore") + AS_BODY,
+)
+UNUSUAL = (
+    PUT + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(VALUE), VALUE),
+    PUT + b"Expect: 100-continue\r\n" + AS_BODY,
+    b"GET /value HTTP/1.0\r\nHost: ok\r\nConnection: keep-alive\r\n\r\n",
+    b"\r\n" + VALUE,
+    get("/value", "A: " + "a" * 5000, "B: " + "b" * 5000),
+    get("http://ok/value"),
+)
+LAST = (get("/value", "Connection: close"), b"GET /value HTTP/1.0\r\nHost: ok\r\n\r\n", VALUE)
+
+
+def bodies(sock: FakeSocket) -> list[bytes]:
+    return [body if status == b"200" else status for status, _, body in responses_in(sock.written)]
+
+
+async def check_sequences(seeds: range) -> None:
+    async with serving_site() as site:
+        for seed in seeds:
+            rng = random.Random(seed)
+            requests = [rng.choice(UNUSUAL if rng.random() < 0.04 else USUAL) for _ in range(10)]
+            requests.append(rng.choice(LAST))
+            data = b"".join(requests)
+            cuts = {rng.randrange(len(data)) for _ in range(rng.choice((0, 2, 8)))}
+            cuts |= {len(b"".join(requests[:n])) for n in range(11) if rng.random() < 0.7}
+            if rng.random() < 0.3:
+                site.change()
+            sock = site.connect()
+            for start, end in pairwise(sorted({0, *cuts, len(data)})):
+                sock.feed(data[start:end])
+                await settle(rng.choice((0, 1, 2, 3, 12, 12, 12)))
+            await site.idle(sock)
+            assert responses_in(sock.written) == await site.talk(requests, plain=True), seed
+            assert sock.closed == (requests[-1] != VALUE), seed
+        assert site.fast.served > len(seeds)
+
+
+@on_loop
+async def test_random_sequences_get_the_responses_of_aiohttp() -> None:
+    await check_sequences(range(30))
+
+
+@pytest.mark.slow
+@on_loop
+async def test_many_random_sequences() -> None:
+    await check_sequences(range(30, 1000))
+
+
+@on_loop
+async def test_replay_conditions() -> None:
+    async with serving_site() as site:
+
+        async def handled(*chunks: bytes) -> int:
+            before = site.handled
+            await site.talk(chunks)
+            return site.handled - before
+
+        assert await handled(VALUE, VALUE, PUT + AS_BODY, VALUE, VALUE * 3) == 1
+        assert await handled(VALUE[:9], VALUE[9:], VALUE) == 1
+        assert await handled(get("/value", "X-Request-Id: 7", "traceparent: 00")) == 0
+        assert await handled(VALUE * (limits.PIPELINED_MAX + 2)) == 2
+        assert await handled(*[get("/value?unauthenticated")] * 2) == 2
+        site.change()
+        assert await handled(VALUE, VALUE) == 1
+        site.tokens.clear()
+        assert (await site.talk([VALUE]))[0][0] == b"403"
+
+
+@on_loop
+async def test_websocket_frames_are_not_taken_for_requests() -> None:
+    upgrade = get(
+        "/socket",
+        *("Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13"),
+        "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==",
+    )
+    chunks = [VALUE, VALUE, upgrade, bytes((0x82, 0x80 | len(VALUE), 0, 0, 0, 0)), VALUE]
+    async with serving_site() as site:
+        found = await site.talk(chunks)
+        assert found == await site.talk(chunks, plain=True)
+        assert repr(VALUE).encode().hex().encode() in found[2][2]
+
+
+@on_loop
+async def test_a_client_that_does_not_read_is_left_to_aiohttp() -> None:
+    async with serving_site() as site:
+        await site.talk([VALUE])
+        sock = site.connect()
+        sock.protocol.pause_writing()
+        sock.feed(VALUE * 3)
+        await site.idle(sock)
+        assert site.fast.served == 0
+        sock.protocol.resume_writing()
+        await site.idle(sock)
+        assert len(bodies(sock)) == 3
+
+
+@on_loop
+async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "REPLAYS_BYTES_MAX", 10_000)
+    async with serving_site() as site:
+        await site.talk([get(f"/value?{n}") for n in range(10)])
+        assert 5000 < site.fast.replays.size <= 10_000
+        site.fast.replays.clear()
+        monkeypatch.setattr(limits, "SWEEP_S", 0.001)
+        await site.talk([VALUE])
+        await until(lambda: site.fast.replays.size == 0)
+
+
+@on_loop
+async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "IDLE_S", 0.05)
+    async with serving_site() as site:
+        await site.talk([VALUE])
+        blocked = [site.connect(BLOCKING) for _ in range(2)]
+        busy, idle, partial = site.connect(), site.connect(VALUE), site.connect(VALUE[:9])
+        while not (idle.closed and partial.closed):
+            now = asyncio.get_running_loop().time()
+            busy.feed(VALUE)
+            assert busy.closed or busy.protocol._next_keepalive_close_time >= now + 0.05
+            await asyncio.sleep(0)
+        assert not any(sock.closed for sock in blocked)
+        site.change()
+        await until(lambda: all(sock.closed for sock in (busy, *blocked)))
+        assert [bodies(sock) for sock in blocked] == [[b"2 good None"]] * 2
+
+
+async def block(site: Site, count: int, request: bytes = BLOCKING) -> list[FakeSocket]:
+    socks = [site.connect(request) for _ in range(count)]
+    await settle(12)
+    return socks
+
+
+@on_loop
+async def test_blocking_queries_share_one_handler() -> None:
+    async with serving_site() as site:
+        socks = await block(site, 50) + await block(site, 50)
+        assert (site.handled, site.waiting) == (1, 1)
+        for sock in (socks.pop(0), socks.pop(0), socks.pop()):  # the first is the carrier
+            sock.lose()
+            await settle(12)
+        pipelining = socks.pop(5)
+        pipelining.feed(VALUE)
+        await settle(12)
+        assert site.waiting == 2
+        assert not any(sock.written for sock in (*socks, pipelining))
+        before = site.handled
+        site.change()
+        await until(lambda: all(sock.written for sock in socks) and len(bodies(pipelining)) == 2)
+        assert all(responses_in(sock.written) == responses_in(socks[0].written) for sock in socks)
+        assert bodies(pipelining) == [*bodies(socks[0]), b"2  None"]
+        assert site.handled == before + 1
+        assert not site.fast.waits.groups
+
+
+@on_loop
+async def test_each_blocking_query_waits_for_its_own_timeout() -> None:
+    loop = asyncio.get_running_loop()
+
+    async def seconds_blocked(site: Site, delay_s: float) -> float:
+        await asyncio.sleep(delay_s)
+        started = loop.time()
+        sock = site.connect(get("/value?index=1&short"))
+        await until(lambda: sock.written)
+        assert bodies(sock) == [b"1  None"]
+        return loop.time() - started
+
+    async with serving_site() as site:
+        waits = await asyncio.gather(*(seconds_blocked(site, n / 100) for n in range(5)))
+        assert min(waits) > 0.045
+        assert not site.fast.waits.groups
+
+
+@on_loop
+async def test_parked_queries_are_authorized_again() -> None:
+    async with serving_site() as site:
+        socks = await block(site, 3)
+        site.tokens.clear()
+        assert bodies((await block(site, 1))[0]) == [b"403"]
+        site.change()
+        await until(lambda: all(sock.written for sock in socks))
+        assert [bodies(sock) for sock in socks[1:]] == [[b"403"]] * 2
+
+
+@on_loop
+async def test_unshared_waits_and_shutdown() -> None:
+    async with serving_site() as site:
+        socks = await block(site, 3, get("/value?index=1&alone")) + await block(site, 3)
+        await until(lambda: site.waiting == 4)
+        await site.server.stop()
+        assert all(len(bodies(sock)) == 1 and sock.closed for sock in socks)
+
+
+@on_loop
+async def test_sampled_requests_are_traced() -> None:
+    class Sink(list[Any]):
+        def admit(self) -> bool:
+            return True
+
+        def put(self, request: Any, _stage: Any) -> None:
+            self.append(request.parent["traceparent"])
+
+    sink, parent = Sink(), f"00-{'1' * 32}-{'2' * 16}-0"
+    async with serving_site(tracing_middleware(Sampler(0, sink))) as site:
+        await site.talk([VALUE, *(get("/value", f"traceparent: {parent}{n}") for n in (0, 1, 0))])
+        assert (sink, site.fast.served) == ([parent + "1"], 2)
