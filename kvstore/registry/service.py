@@ -432,11 +432,15 @@ class RegistryService:
         linearizable: bool = False,
     ) -> LookupResult:
         """Returns a service's selected instances. An unknown service has none."""
+        await self.prepare_read(service, linearizable=linearizable)
+        return await read_service(self.catalog, service, selection)
+
+    async def prepare_read(self, service: ServiceName, *, linearizable: bool) -> None:
+        """Validates a service's name, and waits until the catalog can serve the read."""
         check_service(*service)
         if linearizable:
             await self._writer.catch_up()
         await self.require_known_namespace(service.namespace)
-        return await read_service(self.catalog, service, selection)
 
     async def services(self, namespace: str = "", prefix: str = "") -> list[Summary]:
         """Returns the services in a namespace, or in all if it is empty, sorted by name."""

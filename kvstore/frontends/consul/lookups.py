@@ -206,7 +206,8 @@ class ServiceReader:
         await self.ready(req)
         change_index = self.view.change_index
         if req.index and change_index.index(topic) <= req.index:
-            await change_index.wait(topic, req.index, req.wait_s)
+            with req.blocking() as seconds:
+                await change_index.wait(topic, req.index, seconds)
             await self.view.settle()
             req.permissions = self._context.authenticator.permissions()
         return change_index.index(topic)
@@ -233,7 +234,25 @@ class ServiceReader:
             return _sized(await serialize(await build(), pretty=req.has("pretty")), req)
 
         body = self._cache.get(key) or await self._cache.load(key, depends_on(), build_body)
-        return ConsulResult(body=body, index=index)
+        return self._result(req, topic, index, body, self._cache.validator(key, body))
+
+    def _result(
+        self,
+        req: ConsulRequest,
+        topic: Topic,
+        index: int,
+        body: SharedBody,
+        is_cached: Callable[[], bool],
+    ) -> ConsulResult:
+        """Returns a result that the HTTP fast path may repeat until its body or index changes."""
+        if req.text("near") == "_agent":  # depends on the client's address
+            return ConsulResult(body=body, index=index)
+        view = self.view
+
+        def is_current() -> bool:
+            return view.try_settle() and view.change_index.index(topic) == index and is_cached()
+
+        return ConsulResult(body=body, index=index, is_current=is_current)
 
     @staticmethod
     def service_dependencies(service: ServiceName) -> Sequence[Hashable]:
@@ -264,9 +283,10 @@ class ServiceReader:
         topic = topic_of(endpoint, service.service)
         index = await self._wait(req, topic)
         if not may_read(req.permissions, service):
-            return ConsulResult([], index)
+            empty = SharedBody(json_list((), pretty=query.pretty))
+            return self._result(req, topic, index, empty, lambda: True)
         body = self._cache.get(query) or await self._render(req, query, test)
-        return ConsulResult(body=body, index=index)
+        return self._result(req, topic, index, body, self._cache.validator(query, body))
 
     async def _render(
         self, req: ConsulRequest, query: ServiceQuery, test: Predicate | None

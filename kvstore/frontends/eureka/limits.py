@@ -33,7 +33,7 @@ THROTTLE_MAX_S: Final = 1.0
 """Building lists is limited to a twentieth of the time, so the delay is 19 times the work. A
 rebuild waits at most one second, and not at all after a second without work."""
 CACHED_LISTS_MAX: Final = 64
-"""Maximum number of cached lists. They vary by format, compression, full or delta, and user."""
+"""Unused: the size of the shared cache is limited by `kvstore.registry.limits.CACHE_BYTES_MAX`."""
 
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""

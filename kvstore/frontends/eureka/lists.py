@@ -1,16 +1,17 @@
 """Builds and caches the application lists that Eureka clients fetch.
 
 A list reflects every change applied before the request. It is assembled in time slices from cached
-per-instance fragments, and compressed in a thread if it is large.
+per-instance fragments, compressed in a thread if it is large, and stored in the shared response
+cache.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvstore.frontends.eureka import limits
 from kvstore.frontends.eureka.formats import OutputFormat
@@ -28,13 +29,15 @@ from kvstore.model.eureka import service_of, to_eureka
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
+from kvstore.registry.response_cache import CacheSection
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("ListCache", "Throttle", "ListVariant", "gzip_body")
+__all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
 
-Body = bytes | bytearray
 Part = tuple[str, Iterable[ListedInstance | InstanceChange]]
 """An application's name and its entries in a list."""
+_SNAPSHOT: Final = "eureka snapshot"
+"""The cache dependency of the lists that are built from the current snapshot."""
 
 
 class ListVariant(NamedTuple):
@@ -47,8 +50,16 @@ class ListVariant(NamedTuple):
     object."""
 
 
+class ListBody(NamedTuple):
+    """A list in the client's format and encoding."""
+
+    data: bytes
+    is_current: Callable[[], bool]
+    """Returns whether the same request would still get `data`."""
+
+
 class ListCache:
-    """One member's list cache."""
+    """Builds one member's lists, and caches them."""
 
     def __init__(
         self, catalog: Catalog, tracker: ChangeTracker, clock: Callable[[], float]
@@ -59,8 +70,8 @@ class ListCache:
         self._throttle = Throttle()
         self._lock = asyncio.Lock()
         self._state = EMPTY
-        self._cache: dict[tuple[bool, ListVariant], Body] = {}
-        """Lists built from `_state`, keyed by whether they are deltas and by variant."""
+        self._responses = catalog.responses
+        self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
 
     async def begin(self) -> None:
         """Takes the initial snapshot at startup, so that later changes can be served as deltas."""
@@ -87,45 +98,41 @@ class ListCache:
             await self._throttle.rest()
             with self._throttle:
                 self._state = await self._tracker.snapshot(self._throttle)
-            self._cache.clear()
+            self._responses.invalidate(_SNAPSHOT)
         return self._state
 
-    async def all_applications(self, variant: ListVariant) -> Body:
+    async def all_applications(self, variant: ListVariant) -> ListBody:
         """Returns all applications."""
-        return await self._list(variant, is_delta=False)
+        return await self._list("apps", variant, lambda: self._build(variant, is_delta=False))
 
-    async def delta(self, variant: ListVariant) -> Body:
+    async def delta(self, variant: ListVariant) -> ListBody:
         """Returns the recent changes and the status counts of all instances."""
-        return await self._list(variant, is_delta=True)
+        return await self._list("delta", variant, lambda: self._build(variant, is_delta=True))
 
-    async def _list(self, variant: ListVariant, *, is_delta: bool) -> Body:
+    async def at_address(self, vip: str, variant: ListVariant, *, secure: bool) -> ListBody:
+        """Returns the instances that serve a VIP address."""
+        name = f"{'svips' if secure else 'vips'}/{vip.lower()}"
+        return await self._list(name, variant, lambda: self._build_vip(vip, variant, secure=secure))
+
+    async def _list(
+        self, name: str, variant: ListVariant, build: Callable[[], Awaitable[bytes]]
+    ) -> ListBody:
+        """Returns a list that may contain any application. `build` runs with the lock held."""
         await self.newest()
-        key = is_delta, variant
-        cached = self._cache.get(key)
-        if cached is not None:
-            return cached
-        async with self._lock:
-            # Another request may have built the list while this one waited for the lock.
-            cached = self._cache.get(key)
-            if cached is not None:
-                return cached
-            plain_key = is_delta, variant._replace(gzip=False)
-            body = self._cache.get(plain_key)
-            with self._throttle:
+        key = name, variant
+        body = self._cache.get(key)
+        if body is None:
+            async with self._lock:
+                # Another request may have built the list while this one waited for the lock.
+                body = self._cache.get(key)
                 if body is None:
-                    body = await self._build(variant, is_delta=is_delta)
-                    self._store(plain_key, body)
-                if variant.gzip:
-                    body = await self._compress(body)
-                    self._store(key, body)
-            return body
+                    with self._throttle:
+                        body = await self._encode(await build(), variant)
+                    self._cache.put(key, body, len(body) + len(name), (_SNAPSHOT,))
+        is_cached = self._cache.validator(key, body)
+        return ListBody(body, lambda: self._is_as_of(self._tracker.change_count) and is_cached())
 
-    def _store(self, key: tuple[bool, ListVariant], body: Body) -> None:
-        if len(self._cache) >= limits.CACHED_LISTS_MAX:
-            self._cache.clear()
-        self._cache[key] = body
-
-    async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
+    async def _build(self, variant: ListVariant, *, is_delta: bool) -> bytes:
         state = self._state
         readable = []
         counts: Counter[str] = Counter()
@@ -140,17 +147,33 @@ class ListCache:
         envelope = variant.form.applications(version, _statuses(counts))
         return await self._assemble(variant.form, parts, envelope)
 
-    # ---- rarely requested lists, which are not cached ------------------------------------
+    async def application(self, name: str, variant: ListVariant) -> ListBody | None:
+        """Returns all instances of an application, or None if there are none.
 
-    async def application(self, name: str, variant: ListVariant) -> Body | None:
-        """Returns all instances of an application, or None if there are none."""
-        state = await self.newest()
+        The result stays cached while other services change, so it then needs no new snapshot.
+        """
         service = ServiceName(DEFAULT_NAMESPACE, service_of(name))
-        if not may_read(variant.permissions, service):
+        if not self._catalog.ready:
+            await self.newest()
+        if service not in self._catalog.services or not may_read(variant.permissions, service):
             return None
+
+        async def build() -> tuple[bytes, int]:
+            body = await self._build_application(service, name, variant)
+            return body, len(body) + len(name)
+
+        key = service, name.upper(), variant.form, variant.gzip
+        body = await self._cache.load(key, (service,), build)
+        return ListBody(body, self._cache.validator(key, body)) if body else None
+
+    async def _build_application(
+        self, service: ServiceName, name: str, variant: ListVariant
+    ) -> bytes:
+        """Returns b"" if the service has no valid instance."""
+        state = await self.newest()
         found = [each for each in state.applications.values() if each.service == service]
         if not found:
-            return None
+            return b""
         # Names that differ only in characters invalid in a DNS label map to the same service.
         display_name = found[0].name if len(found) == 1 else name.upper()
         instances = [listed for each in found for listed in each.instances.values()]
@@ -158,24 +181,19 @@ class ListCache:
             with self._throttle:
                 envelope = variant.form.application_envelope
                 body = await self._assemble(variant.form, [(display_name, instances)], envelope)
-                return await self._compress(body) if variant.gzip else body
+                return await self._encode(body, variant)
 
-    async def at_address(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
-        """Returns the instances that serve a VIP address."""
-        state = await self.newest()
-        async with self._lock:
-            with self._throttle:
-                found: list[Part] = []
-                counts: Counter[str] = Counter()
-                for each in state.applications.values():
-                    if may_read(variant.permissions, each.service):
-                        serving = await self._serving(each, vip.lower(), secure=secure)
-                        if serving:
-                            found.append((each.name, serving))
-                            counts.update(listed.status for listed in serving)
-                envelope = variant.form.applications("-1", _statuses(counts))
-                body = await self._assemble(variant.form, found, envelope)
-                return await self._compress(body) if variant.gzip else body
+    async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> bytes:
+        found: list[Part] = []
+        counts: Counter[str] = Counter()
+        for each in self._state.applications.values():
+            if may_read(variant.permissions, each.service):
+                serving = await self._serving(each, vip.lower(), secure=secure)
+                if serving:
+                    found.append((each.name, serving))
+                    counts.update(listed.status for listed in serving)
+        envelope = variant.form.applications("-1", _statuses(counts))
+        return await self._assemble(variant.form, found, envelope)
 
     async def _serving(
         self, application: Application, vip: str, *, secure: bool
@@ -190,7 +208,7 @@ class ListCache:
 
     async def _assemble(
         self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
-    ) -> bytearray:
+    ) -> bytes:
         """Assembles a list, yielding to the event loop periodically."""
         body = bytearray(envelope[0])
         separator = b""
@@ -207,9 +225,11 @@ class ListCache:
             body += end
             separator = form.separator
         body += envelope[1]
-        return body
+        return bytes(body)
 
-    async def _compress(self, body: Body) -> bytes:
+    async def _encode(self, body: bytes, variant: ListVariant) -> bytes:
+        if not variant.gzip:
+            return body
         if len(body) <= limits.INLINE_BYTES_MAX:
             return gzip_body(body)
         return await self._throttle.in_thread(lambda: gzip_body(body))

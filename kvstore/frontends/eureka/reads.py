@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from http import HTTPStatus
 
 from aiohttp import web
 
-from kvstore.frontends.eureka.lists import ListCache
+from kvstore.frontends.eureka.lists import ListBody, ListCache
 from kvstore.frontends.eureka.request import EurekaRequest, instance_name
 from kvstore.frontends.eureka.response import respond
 from kvstore.frontends.http.api_base import ApiError, gzip_body
+from kvstore.frontends.http.fast_path import offer
 from kvstore.model.eureka import to_eureka
 from kvstore.model.foreign_names import id_of
 from kvstore.model.names import DEFAULT_NAMESPACE
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog, CatalogEntry
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 
 __all__ = ("ReadEndpoints",)
 
@@ -25,6 +28,7 @@ class ReadEndpoints:
     def __init__(self, catalog: Catalog, lists: ListCache) -> None:
         self._catalog = catalog
         self._lists = lists
+        self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
 
     async def all_applications(self, req: EurekaRequest) -> web.StreamResponse:
         """GET apps"""
@@ -43,25 +47,32 @@ class ReadEndpoints:
 
     async def instance(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
         """GET apps/APP/ID"""
-        return await self._one(req, self._catalog.entry(instance_name(app, id_)), id_)
+        name = instance_name(app, id_)
+        return await self._one(req, self._catalog.entry(name), id_, name.of)
 
     async def instance_by_id(self, req: EurekaRequest, id_: str) -> web.StreamResponse:
         """GET instances/ID"""
         instance_id = id_of(id_)
         for of, service in self._catalog.services.items():
             if of.namespace == DEFAULT_NAMESPACE and instance_id in service.entries:
-                return await self._one(req, service.entries[instance_id], id_)
-        return await self._one(req, None, id_)
+                return await self._one(req, service.entries[instance_id], id_, ANY_SERVICE)
+        return await self._one(req, None, id_, ANY_SERVICE)
 
     async def _one(
-        self, req: EurekaRequest, entry: CatalogEntry | None, id_: str
+        self, req: EurekaRequest, entry: CatalogEntry | None, id_: str, dependency: Hashable
     ) -> web.StreamResponse:
+        """`dependency` is the data that was searched for `entry`."""
         if entry is None or entry.instance is None or not may_read(req.permissions, entry.name.of):
             raise ApiError(HTTPStatus.NOT_FOUND, f"instance {id_} not found")
         form, gzip, _ = req.variant
-        start, end = form.instance_envelope
-        body = start + form.instance(to_eureka(entry.instance)) + end
-        return await _respond(req, gzip_body(body) if gzip else body)
+        key = entry.name, dependency, form, gzip
+        body = self._cache.get(key)
+        if body is None:
+            start, end = form.instance_envelope
+            body = start + form.instance(to_eureka(entry.instance)) + end
+            body = gzip_body(body) if gzip else body
+            self._cache.put(key, body, len(body), (dependency,))
+        return await _respond(req, ListBody(body, self._cache.validator(key, body)))
 
     async def at_vip(
         self, req: EurekaRequest, vip: str, *, secure: bool = False
@@ -70,7 +81,8 @@ class ReadEndpoints:
         return await _respond(req, await self._lists.at_address(vip, req.variant, secure=secure))
 
 
-async def _respond(req: EurekaRequest, body: bytes | bytearray) -> web.StreamResponse:
+async def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
     """Builds the response for a body that is already in the client's format and encoding."""
     form, gzip, _ = req.variant
-    return await respond(req.request, form, body, gzip=gzip)
+    offer(req.request, body.is_current)
+    return await respond(req.request, form, body.data, gzip=gzip)

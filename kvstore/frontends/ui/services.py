@@ -10,15 +10,18 @@ from aiohttp import web
 
 from kvstore.base.go_values import BadValueError, parse_timestamp
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.ui import limits, representations
 from kvstore.frontends.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.frontends.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.frontends.ui.service_list import ServiceList, ServiceRow
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.registry.authorization import may_read
+from kvstore.registry.cached_lookups import CachedLookups
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import no_instance
 from kvstore.registry.explanations import ExplainContext, explain
+from kvstore.registry.lookups import LookupResult
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 
 __all__ = ("HistoryHandlers", "ServiceHandlers", "host_port")
@@ -30,6 +33,8 @@ class ServiceHandlers(HandlerGroup):
     def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
         super().__init__(context)
         self._service_list = service_list
+        self._as_json = CachedLookups(self._registry, "http", _instances_json)
+        self._as_text = CachedLookups(self._registry, "http", _addresses_text)
 
     async def services(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services"""
@@ -52,6 +57,7 @@ class ServiceHandlers(HandlerGroup):
         limit = req.number("limit")
         page = list(islice((line for line in matches if line.cursor > after), limit + 1))
         next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
+        self._offer_at(req, revision)
         return _list_response(revision, len(matches), page[:limit], next_cursor)
 
     async def service(self, req: ApiRequest) -> web.StreamResponse:
@@ -67,6 +73,7 @@ class ServiceHandlers(HandlerGroup):
         state = ExplainContext(
             self._registry.has_leader, None, None if note is None else note.fields, result.standby
         )
+        self._offer_at(req, result.revision)
         after = req.text("after")
         entries = [each for each in result.entries if each.name.id > after]
         limit = req.number("limit")
@@ -102,18 +109,31 @@ class ServiceHandlers(HandlerGroup):
         permit(self._authenticator, name)
         tags = tuple(sorted({tag for each in req.text("tags").split(",") if (tag := each.strip())}))
         selection = Selection(tags=tags, version=req.text("version"), prefer_zone=req.text("zone"))
-        result = await self._registry.instances(name, selection)
-        permit(self._authenticator, name)
         if req.text("as") == "text":
-            addresses = [
-                host_port(each.valid_instance.address, each.valid_instance.port)
-                for each in result.entries
-            ]
-            return web.Response(
-                text="".join(f"{line}\n" for line in addresses), headers=TEXT_HEADERS
-            )
-        serialized = await json_list(result.entries, representations.entry)
-        return respond_json(f'{{"revision":{result.revision},"instances":{serialized}}}'.encode())
+            found = await self._as_text.get(name, selection)
+            permit(self._authenticator, name)
+            offer(req.request, found.is_current)
+            return web.Response(body=found.data, headers=TEXT_HEADERS)
+        found = await self._as_json.get(name, selection)
+        permit(self._authenticator, name)
+        catalog, revision, is_current = self._registry.catalog, found.revision, found.is_current
+        offer(req.request, lambda: catalog.revision == revision and is_current())
+        return respond_json(b'{"revision":%d,"instances":%b}' % (revision, found.data))
+
+    def _offer_at(self, req: ApiRequest, revision: int) -> None:
+        """Lets the fast path repeat a response until the store changes or the leader is lost."""
+        registry, catalog = self._registry, self._registry.catalog
+        if registry.has_leader:
+            offer(req.request, lambda: catalog.revision == revision and registry.has_leader)
+
+
+async def _instances_json(result: LookupResult) -> bytes:
+    return (await json_list(result.entries, representations.entry)).encode()
+
+
+async def _addresses_text(result: LookupResult) -> bytes:
+    instances = [entry.valid_instance for entry in result.entries]
+    return "".join(f"{host_port(each.address, each.port)}\n" for each in instances).encode()
 
 
 def host_port(address: str, port: int) -> str:

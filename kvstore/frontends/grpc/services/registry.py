@@ -33,10 +33,13 @@ from kvstore.model.names import (
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.cached_lookups import CachedLookups
 from kvstore.registry.errors import invalid
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.registry.history import History
+from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Principal
 
@@ -55,6 +58,8 @@ class RegistryApi(GrpcService):
     def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
         super().__init__(registry.node, interceptors)
         self._registry = registry
+        self._lookups = CachedLookups(registry, "grpc", _serialize_lookup)
+        self._service_lists: CacheSection[bytes] = registry.catalog.responses.section("grpc")
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods. Learners serve only the read-only ones."""
@@ -230,34 +235,34 @@ class RegistryApi(GrpcService):
     @rpc("GetInstances", learner=True)
     async def get_instances(self, request: pb.GetInstancesRequest, _call: Call) -> bytes:
         """Returns the selected instances of a service."""
-        result = await self._registry.instances(
+        found = await self._lookups.get(
             messages.service_name(request.service),
             messages.selection_of(request.selection),
             linearizable=request.linearizable,
         )
-        await messages.encode_entries(result.entries)
-        body = pb.GetInstancesResponse(
-            header=self.header(result.revision),
-            service_revision=result.service_revision,
-            guard=messages.self_preservation_message(result.guard),
-            strays=messages.invalid_entry_messages(result.strays),
-            fell_back=result.fell_back,
-        )
-        return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)
+        return serialize(pb.GetInstancesResponse(header=self.header(found.revision))) + found.data
 
     @rpc("ListServices", learner=True)
-    async def list_services(
-        self, request: pb.ListServicesRequest, call: Call
-    ) -> pb.ListServicesResponse:
+    async def list_services(self, request: pb.ListServicesRequest, call: Call) -> bytes:
         """Returns a summary of each service."""
-        summaries = await self._registry.services(request.namespace, request.prefix)
-        strays = self._registry.strays(request.namespace)
-        readable_keys = self._registry.node.users.readable(call.principal, strays)
-        return pb.ListServicesResponse(
+        registry, namespace, prefix = self._registry, request.namespace, request.prefix
+        if namespace:
+            await registry.require_known_namespace(namespace)
+
+        async def build() -> tuple[bytes, int]:
+            summaries = await registry.services(namespace, prefix)
+            rows = [messages.summary_message(each) for each in summaries]
+            data = serialize(pb.ListServicesResponse(services=rows))
+            return data, len(data) + len(prefix)
+
+        services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
+        strays = registry.strays(namespace)
+        readable_keys = registry.node.users.readable(call.principal, strays)
+        rest = pb.ListServicesResponse(
             header=self.header(),
-            services=[messages.summary_message(each) for each in summaries],
             strays=messages.invalid_entry_messages({key: strays[key] for key in readable_keys}),
         )
+        return serialize(rest) + services
 
     @rpc("Explain", learner=True)
     async def explain(self, request: pb.ExplainRequest, _call: Call) -> pb.ExplainResponse:
@@ -425,6 +430,18 @@ class RegistryApi(GrpcService):
         await self._registry.catalog.wait_ready()
         namespaces = self._registry.catalog.namespaces
         return pb.ListNamespacesResponse(header=self.header(), namespaces=namespaces)
+
+
+async def _serialize_lookup(result: LookupResult) -> bytes:
+    """Returns a GetInstancesResponse without its header."""
+    await messages.encode_entries(result.entries)
+    body = pb.GetInstancesResponse(
+        service_revision=result.service_revision,
+        guard=messages.self_preservation_message(result.guard),
+        strays=messages.invalid_entry_messages(result.strays),
+        fell_back=result.fell_back,
+    )
+    return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)
 
 
 def _service(message: Any) -> ServiceName:

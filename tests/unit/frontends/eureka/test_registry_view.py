@@ -26,6 +26,7 @@ from kvstore.registry.catalog import (
     Service,
     Subscription,
 )
+from kvstore.registry.response_cache import ResponseCache
 from tests.support.time_limits import within_s
 from tests.unit.frontends.eureka.eureka import ClientCache
 from tests.unit.store.node.on_loop import on_loop
@@ -38,6 +39,7 @@ class FakeCatalog:
         self.now = 0.0
         self.revision = 1
         self.ready = True
+        self.responses = ResponseCache()
         self.services: dict[ServiceName, Service] = {}
         self._subscriptions: dict[Subscription, None] = {}
 
@@ -80,6 +82,7 @@ class FakeCatalog:
     def start(self) -> ListCache:
         """Returns the list cache of a newly started member."""
         catalog = cast("Catalog", self)
+        self.responses = ResponseCache()
         return ListCache(catalog, ChangeTracker(catalog, self.clock), self.clock)
 
     @property
@@ -101,7 +104,7 @@ class DirectClientCache(ClientCache):
     async def _list(self, path: str) -> dict[str, Any]:
         requested = ListVariant(JSON, False, None)
         fetch = self.lists.delta if path == "apps/delta" else self.lists.all_applications
-        found: dict[str, Any] = json.loads(await fetch(requested))["applications"]
+        found: dict[str, Any] = json.loads((await fetch(requested)).data)["applications"]
         return found
 
     @property
