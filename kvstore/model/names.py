@@ -28,6 +28,7 @@ from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX, SERVICE
 __all__ = (
     "ADDRESSES_PREFIX",
     "CHECKERS_PREFIX",
+    "CONSUL_CATALOG_PREFIX",
     "DEFAULT_NAMESPACE",
     "EXTENDED_CHECKERS_PREFIX",
     "GATEWAY_PREFIX",
@@ -73,6 +74,7 @@ ADDRESSES_PREFIX: Final = b"/kvstore/addresses/"
 GATEWAY_PREFIX: Final = b"/kvstore/gateway/"
 USAGE_PREFIX: Final = b"/kvstore/gateway/usage/"
 """Usage counters. There can be 100,000 of them, and they are not needed in memory."""
+CONSUL_CATALOG_PREFIX: Final = b"/kvstore/consul/catalog/"
 NODES_PREFIX: Final = b"/kvstore/consul/catalog/nodes/"
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")

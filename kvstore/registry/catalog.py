@@ -37,7 +37,7 @@ from kvstore.registry.catalog_entries import (
     Service,
     Subscription,
 )
-from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredResource
+from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredKey, StoredResource
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, CATALOG_TABLES, ResponseCache
@@ -75,6 +75,8 @@ class Catalog:
         self.gateway_callbacks: list[Callable[[Sequence[bytes] | None], None]] = []
         """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
         have changed."""
+        self.consul_callbacks: list[Callable[[Sequence[Change] | None], None]] = []
+        """Callbacks for changes to `consul_keys`. None means that any key may have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.responses: Final = ResponseCache()
         """Cached responses of all read APIs. A change invalidates them as it is applied."""
@@ -215,6 +217,11 @@ class Catalog:
         return self._content.address_tables.nodes_version
 
     @property
+    def consul_keys(self) -> Mapping[bytes, StoredKey]:
+        """Consul's node records and the keys of its TTL checks."""
+        return self._content.address_tables.consul_keys
+
+    @property
     def strays(self) -> Mapping[bytes, str]:
         """Invalid keys under the registry's prefixes, with their errors."""
         return self._content.strays
@@ -256,6 +263,7 @@ class Catalog:
         self.responses.clear()
         self._notify_resources()
         self._notify_gateway(None)
+        self._notify_consul(None)
         for subscription in list(self._global_subscriptions):
             subscription.callback(None)
         for service in list(self._by_service):
@@ -268,6 +276,10 @@ class Catalog:
     def _notify_gateway(self, keys: Sequence[bytes] | None) -> None:
         for callback in self.gateway_callbacks:
             callback(keys)
+
+    def _notify_consul(self, changes: Sequence[Change] | None) -> None:
+        for callback in self.consul_callbacks:
+            callback(changes)
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -323,6 +335,9 @@ class Catalog:
         finally:
             if view is not None:
                 view.close()
+        if self.consul_callbacks and len(deltas) < len(changes):
+            prefix = names.CONSUL_CATALOG_PREFIX
+            self._notify_consul([each for each in changes if each.key.startswith(prefix)])
         if deltas:
             self._notify(deltas)
         if self._content.documents.revision != documents_revision:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from kvstore.model import names
 from kvstore.model.names import ServiceName
 
-__all__ = ("ResourceTable", "AddressTables", "StoredResource")
+__all__ = ("ResourceTable", "AddressTables", "StoredKey", "StoredResource")
 
 _VERSIONS = count()
 
@@ -24,6 +24,17 @@ class StoredResource(NamedTuple):
     """The key's mod revision."""
     version: int = 1
     """The number of writes since the key was created."""
+
+
+class StoredKey(NamedTuple):
+    """A Consul node record or the leased key of a TTL check."""
+
+    value: bytes
+    created: int
+    """The key's create revision."""
+    revision: int
+    """The key's mod revision."""
+    lease: int
 
 
 class ResourceTable:
@@ -55,6 +66,7 @@ class AddressTables:
         """The key and value of each node record, by lowercase node name."""
         self.nodes_version = next(_VERSIONS)
         """Changes whenever `nodes` does. It never repeats, even after a reload."""
+        self.consul_keys: dict[bytes, StoredKey] = {}
 
     def put(self, key: bytes, kv: Any) -> None:
         """Applies a key's current state. `kv` is None if it was deleted. Raises
@@ -64,10 +76,20 @@ class AddressTables:
             self.addresses.pop(service, None)
             if kv is not None:
                 self.addresses[service] = kv.value.decode("ascii", "replace")
-        elif key.startswith(names.NODES_PREFIX):
+        elif key.startswith(names.CONSUL_CATALOG_PREFIX):
+            self._put_consul_key(key, kv)
+
+    def _put_consul_key(self, key: bytes, kv: Any) -> None:
+        stored = None
+        if kv is None:
+            self.consul_keys.pop(key, None)
+        else:
+            stored = StoredKey(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
+            self.consul_keys[key] = stored
+        if key.startswith(names.NODES_PREFIX):
             name = names.node_of_key(key).lower()
             self.nodes_version = next(_VERSIONS)
-            if kv is not None:
-                self.nodes[name] = key, kv.value
+            if stored is not None:
+                self.nodes[name] = key, stored.value
             elif self.nodes.get(name, (b"",))[0] == key:  # ignore a name that differs in case
                 del self.nodes[name]

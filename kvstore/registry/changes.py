@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.node.users import Principal
 
-__all__ = ("InstanceUpdate", "WriteBatcher", "Writer")
+__all__ = ("InstanceUpdate", "WriteBatcher", "Writer", "is_applied")
 
 InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
@@ -51,7 +51,7 @@ class Writer:
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
         self._catalog = catalog
-        self._batcher = WriteBatcher(node)
+        self.batcher = WriteBatcher(node)
 
     async def find(self, name: InstanceName) -> CatalogEntry | None:
         """Returns a catalog entry, or None. On a miss, catches up first, because this member may be
@@ -97,14 +97,14 @@ class Writer:
         """Proposes one item. Returns the revision, or 0 after a conflict."""
         note_key(item.key)
         try:
-            revision, outcome = await self._batcher.submit(item)
-            return revision if _applied(outcome) else 0
+            revision, outcome = await self.batcher.submit(item)
+            return revision if is_applied(outcome) else 0
         except EtcdError as error:
             if error != NO_SPACE or not self._may_use_reserve((item,)):
                 raise
             detach(error)
         revision, outcomes = await self._submit_to_reserve((item,))
-        return revision if _applied(outcomes[0]) else 0
+        return revision if is_applied(outcomes[0]) else 0
 
     def _may_use_reserve(self, items: Sequence[BatchItem]) -> bool:
         return all(is_health_change(self._catalog, item) for item in items)
@@ -125,7 +125,7 @@ class Writer:
         delete = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
         create = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
         revision, outcomes = await self.submit((delete, create))
-        return revision if all(map(_applied, outcomes)) else 0
+        return revision if all(map(is_applied, outcomes)) else 0
 
     async def change_one(self, name: InstanceName, change: InstanceUpdate) -> CatalogEntry:
         """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
@@ -191,7 +191,7 @@ class Writer:
         if items:
             revision, outcomes = await self.submit(items)
             for entry, item, outcome in zip(entries, items, outcomes, strict=True):
-                if _applied(outcome):
+                if is_applied(outcome):
                     done[entry.name] = CatalogEntry(
                         entry.name, item.value, revision, entry.lease, entry.created
                     )
@@ -200,7 +200,7 @@ class Writer:
         return list(todo[taken:])
 
 
-def _applied(outcome: BatchOutcome) -> bool:
+def is_applied(outcome: BatchOutcome) -> bool:
     """Returns True if an item was applied and False after a conflict. Raises if a retry cannot
     succeed."""
     match outcome.failure:

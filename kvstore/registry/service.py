@@ -78,6 +78,7 @@ class RegistryService:
         self.watching = WatchManager(node, catalog)
         self.subscribers = AckTracker(node, catalog, self.watching)
         self._writer = Writer(node, catalog)
+        self.batcher = self._writer.batcher
         self._heartbeats = Heartbeats(node, catalog)
 
     def close(self) -> None:

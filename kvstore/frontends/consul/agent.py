@@ -42,7 +42,7 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
-from kvstore.model.consul import service_name_of
+from kvstore.model.consul import instance_of, service_name_of
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
 
@@ -127,9 +127,7 @@ class AgentWrites:
         check_requests = parse_service_checks(body, service_id, name)
         node = self._node(req)
         await self._registrar.register(
-            {**body, "ID": service_id, "Service": name},
-            node,
-            node,
+            instance_of({**body, "ID": service_id, "Service": name}, node),
             check_requests,
             replace_checks=req.flag("replace-existing-checks"),
         )

@@ -8,6 +8,7 @@ from typing import Any
 from kvstore.frontends.consul.body_fields import CATALOG_DEREGISTRATION, CATALOG_REGISTRATION, read
 from kvstore.frontends.consul.catalog_operations import catalog_service
 from kvstore.frontends.consul.check_definitions import CheckRequest, parse_catalog_check
+from kvstore.frontends.consul.check_states import has_result
 from kvstore.frontends.consul.filtering import (
     CATALOG_SERVICE,
     SERVICE_NAMES,
@@ -151,14 +152,16 @@ class CatalogEndpoints:
             if is_wildcard(each):
                 raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(each))
         service = catalog_service(body["Service"]) if "Service" in body else None
+        requested = None
         if service is not None:
             if not service.get("Service"):
                 raise _server_error("service name (Service.Service) is required")
-            instance_of(service, name)  # validates the fields
+            requested = instance_of(service, name, address)
         service_id = service["ID"] if service is not None else None
         checks = await self._checks(body, service_id)
         await self._view.settle()
         node = self._view.node(name)
+        caught_up = False
         if not (body.get("SkipNodeUpdate") and node is not None):
             if not address:
                 raise _server_error("Must provide address if SkipNodeUpdate is not set")
@@ -166,11 +169,13 @@ class CatalogEndpoints:
                 name,
                 address,
                 body.get("ID", ""),
-                body.get("NodeMeta"),
-                body.get("TaggedAddresses"),
+                body.get("NodeMeta") or None,
+                body.get("TaggedAddresses") or None,
                 external=True,
             )
-            await self._registrar.register_node(node)
+            caught_up = await self._registrar.register_node(node)
+        elif service is not None and node.address != address:
+            requested = instance_of(service, name, node.address)
         # A service is written together with its checks and after those of its node. Otherwise an
         # unhealthy service would be routable for a moment.
         for owner, check in checks:
@@ -178,11 +183,12 @@ class CatalogEndpoints:
                 if not await self._registrar.add_check(name, owner, check):
                     raise _unknown_service(owner, check.definition.id)
                 await self._store_result(name, check)
-        if service is not None:
+        if requested is not None:
             own = [check for owner, check in checks if owner == service_id]
-            await self._registrar.register(service, name, node.address, own)
+            stored = await self._registrar.register(requested, own, caught_up=caught_up)
             for check in own:
-                await self._store_result(name, check)
+                if not has_result(stored, check):
+                    await self._store_result(name, check)
         return ConsulResult(True)
 
     def _check_datacenter(self, body: dict[str, Any]) -> None:

@@ -39,7 +39,7 @@ from kvstore.model.consul import (
     status_of,
 )
 from kvstore.model.instances import Instance, Reason, Status, ValidationError, consul_status
-from kvstore.model.limits import DURATION_MAX_S, REASON_CHARS_MAX
+from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
 from kvstore.model.times import milliseconds, rfc3339
 
 __all__ = (
@@ -53,6 +53,7 @@ __all__ = (
     "critical_since_ms",
     "definitions_of",
     "with_checks",
+    "has_result",
     "heartbeat_check",
     "in_node_maintenance",
     "in_service_maintenance",
@@ -173,6 +174,17 @@ def _state(stored: Any) -> str:
     if not isinstance(status_name, str) or status_name not in Status.__members__:
         return "critical"
     return consul_status(Status(status_name))
+
+
+def has_result(instance: Instance, request: CheckRequest) -> bool:
+    """Returns whether the requested status and output are stored, and need no truncation."""
+    stored = _results(instance).get(registry_check_name(request.definition.id))
+    return (
+        isinstance(stored, dict)
+        and stored.get("status") == status_of((request.status,))
+        and stored.get("output") == request.output
+        and len(request.output.encode("utf-8", "replace")) <= CHECK_OUTPUT_BYTES_MAX
+    )
 
 
 def maintenance_of(instance: Instance) -> str | None:

@@ -4,6 +4,9 @@
     /kvstore/consul/catalog/ttl/<node>/<check>    leased key; exists until the check expires
 
 Names are percent-encoded, so that a slash in a name is not mistaken for a separator.
+
+The registry's catalog holds these keys unparsed. A changed key is parsed in the next event loop
+iteration, and `wait_ready` waits for that.
 """
 
 from __future__ import annotations
@@ -11,31 +14,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.frontends.consul import limits
 from kvstore.frontends.consul.nodes import ConsulNode
 from kvstore.frontends.consul.storage import Leases, submit
-from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
-from kvstore.frontends.http.key_cache import sync_keys
-from kvstore.model.names import NODES_PREFIX, node_key, node_of_key
-from kvstore.pb.kv_pb2 import Event
-from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
+from kvstore.frontends.grpc.keys import put_op
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
+from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import permit_key
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_tables import StoredKey
+from kvstore.registry.changes import WriteBatcher, is_applied
 from kvstore.registry.errors import CONTENDED
 from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
-from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member
-from kvstore.store.node.results import ReadResult
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem, Change
 
 __all__ = ("NodeUpdate", "NodeKeys", "NodeCallback")
 
-_PREFIX: Final = b"/kvstore/consul/catalog/"
-_END: Final = b"/kvstore/consul/catalog0"
-_TTL: Final = _PREFIX + b"ttl/"
+_TTL: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
 """Maps a node's current record to its new record. None means no record."""
@@ -51,12 +53,14 @@ class _Lease(NamedTuple):
 class NodeKeys:
     """One member's copy of the node records and TTL check leases."""
 
-    def __init__(self, member: Member, on_change: NodeCallback) -> None:
+    def __init__(self, member: Member, catalog: Catalog, on_change: NodeCallback) -> None:
         self._member = member
+        self._catalog = catalog
         self._lease_client = Leases(member)
         self._on_change = on_change
         self.nodes: dict[str, ConsulNode] = {}
         """Stored node records by name."""
+        self._names_by_id: dict[str, tuple[str, ...]] = {}
         self.expired: dict[tuple[str, str], None] = {}
         """TTL checks that expired or were deleted, by node and ID. The consumer removes the entries
         that it has handled."""
@@ -64,53 +68,92 @@ class NodeKeys:
         """Set when a check is added to `expired`."""
         self._leases: dict[tuple[str, str], _Lease] = {}
         self._revisions: dict[bytes, int] = {}
-        """Last seen revision of each key, used to ignore duplicate updates."""
+        """The revision of each key that has been parsed."""
+        self._pending: dict[bytes, int] = {}
+        """Keys waiting to be parsed, with the revisions of their changes."""
+        self._scheduled = False
         self._ready = asyncio.Event()
 
     async def wait_ready(self) -> None:
-        """Waits for the initial load."""
+        """Waits until this copy reflects the catalog."""
         await self._ready.wait()
+
+    def try_settle(self) -> bool:
+        """Parses the pending keys now, unless there are many. Returns whether none is left."""
+        if 0 < len(self._pending) <= limits.INDEXED_PER_ITERATION:
+            self._parse_batch()
+        return not self._pending
+
+    async def refresh(self) -> None:
+        """Waits until this copy reflects everything that the member has applied."""
+        await self._catalog.wait_in_sync()
+        await self._ready.wait()
+
+    def with_id(self, node_id: str) -> Sequence[str]:
+        """Returns the names of the nodes that were registered with this ID."""
+        return self._names_by_id.get(node_id, ())
 
     def is_alive(self, node: str, check_id: str) -> bool:
         """Returns whether a TTL check's lease is still alive."""
         return (node, check_id) in self._leases
 
-    # ---- watching the store --------------------------------------------------------------
+    # ---- following the catalog -----------------------------------------------------------
 
     async def run(self) -> None:
-        """Watches the store until canceled."""
-        await sync_keys(self._member, _PREFIX, _END, self._loaded, self._changed)
+        """Keeps this copy current until canceled."""
+        await self._catalog.wait_ready()
+        self._catalog.consul_callbacks.append(self._changed)
+        try:
+            self._changed(None)
+            await asyncio.Future()
+        finally:
+            self._catalog.consul_callbacks.remove(self._changed)
 
-    async def _loaded(self, found: Sequence[Any], revision: int) -> None:
-        for key in self._revisions.keys() - {kv.key for kv in found}:
-            self._delete(key, revision)
-        for kv in found:
-            self._put(kv)
-        self._ready.set()
-
-    def _changed(self, event: Event) -> None:
-        if event.type == Event.DELETE:
-            self._delete(event.kv.key, event.kv.mod_revision)
+    def _changed(self, changes: Sequence[Change] | None) -> None:
+        """Queues changed keys for parsing. None means that any key may have changed."""
+        if changes is None:
+            keys = self._revisions.keys() | self._catalog.consul_keys.keys()
+            self._pending = dict.fromkeys(keys, self._catalog.revision)
         else:
-            self._put(event.kv)
+            for change in changes:
+                self._pending[change.key] = change.revision
+        self._schedule()
 
-    def _put(self, kv: Any) -> None:
-        key = kv.key
-        if self._revisions.get(key, 0) >= kv.mod_revision:
+    def _schedule(self) -> None:
+        if not self._pending:
+            self._ready.set()
             return
-        self._revisions[key] = kv.mod_revision
+        self._ready.clear()
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._parse_batch)
+
+    def _parse_batch(self) -> None:
+        self._scheduled = False
+        try:
+            for key in list(islice(self._pending, limits.INDEXED_PER_ITERATION)):
+                revision = self._pending.pop(key)
+                stored = self._catalog.consul_keys.get(key)
+                if stored is None:
+                    self._delete(key, revision)
+                elif stored.revision != self._revisions.get(key):
+                    self._put(key, stored)
+        finally:  # all requests wait for this, so continue even if a key raises
+            self._schedule()
+
+    def _put(self, key: bytes, stored: StoredKey) -> None:
+        value, created, revision, lease = stored
+        self._revisions[key] = revision
         if key.startswith(NODES_PREFIX):
             name = node_of_key(key)
-            node = ConsulNode.decode(name, kv.value, kv.create_revision, kv.mod_revision)
-            self._set(name, node, kv.mod_revision)
-        elif key.startswith(_TTL) and kv.lease:
-            ttl_s = int(kv.value) if kv.value.isdigit() and len(kv.value) < 10 else 0
-            self._leases[_names(key)] = _Lease(kv.lease, ttl_s)
+            self._set(name, ConsulNode.decode(name, value, created, revision), revision)
+        elif key.startswith(_TTL) and lease:
+            ttl_s = int(value) if value.isdigit() and len(value) < 10 else 0
+            self._leases[_names(key)] = _Lease(lease, ttl_s)
 
     def _delete(self, key: bytes, revision: int) -> None:
-        if not 0 < self._revisions.get(key, 0) <= revision:
+        if self._revisions.pop(key, None) is None:
             return
-        del self._revisions[key]
         if key.startswith(NODES_PREFIX):
             self._set(node_of_key(key), None, revision)
         elif key.startswith(_TTL):
@@ -120,65 +163,54 @@ class NodeKeys:
 
     def _set(self, name: str, node: ConsulNode | None, revision: int) -> None:
         before = self.nodes.pop(name, None)
+        if before is not None and before.id:
+            others = tuple(each for each in self._names_by_id.pop(before.id) if each != name)
+            if others:
+                self._names_by_id[before.id] = others
         if node is not None:
             self.nodes[name] = node
-        self._on_change(before, node, revision)
-
-    async def refresh(self, name: str) -> None:
-        """Reads a node directly from the store, in case the watch lags behind."""
-        key = node_key(name)
-        request = RangeRequest(key=key, serializable=True)
-        result: ReadResult = await awaited(lambda done: self._member.range(request, done))
-        self._apply_read(key, RangeResponse.FromString(result.body), result.revision)
-
-    def _apply_read(self, key: bytes, found: RangeResponse, revision: int) -> None:
-        """Applies the result of reading a key, which may be empty."""
-        if found.kvs:
-            self._put(found.kvs[0])
-        else:
-            self._delete(key, revision)
+            if node.id:
+                self._names_by_id[node.id] = (*self.with_id(node.id), name)
+        if before is not None or node is not None:
+            self._on_change(before, node, revision)
 
     # ---- updating nodes ------------------------------------------------------------------
 
-    async def change(self, name: str, change: NodeUpdate) -> ConsulNode | None:
-        """Updates a node's record with compare-and-swap, retrying on conflict."""
-        key = node_key(name)
-        for _ in range(limits.NODE_ATTEMPTS):
+    async def change(
+        self, name: str, change: NodeUpdate, batcher: WriteBatcher
+    ) -> tuple[ConsulNode | None, bool]:
+        """Updates a node's record with compare-and-swap, retrying on conflict.
+
+        Returns the new record and whether a log entry was needed. If so, this member has applied
+        everything that was committed before the call.
+        """
+        for attempt in range(limits.NODE_ATTEMPTS):
             before = self.nodes.get(name)
             after = change(before)
             if after == before:
-                return before
-            request = TxnRequest(
-                compare=[unchanged(key, before.revision if before is not None else 0)],
-                success=[delete_op(key) if after is None else put_op(key, after.encode())],
-                failure=[RequestOp(request_range=RangeRequest(key=key))],
-            )
-            try:
-                revision, body = await submit(self._member, CommandKind.TXN, request)
-                result = TxnResponse.FromString(body)
-                if not result.succeeded:
-                    # The in-memory copy is stale.
-                    self._apply_read(key, result.responses[0].response_range, revision)
-                    continue
-            except EtcdError as error:
-                if error != NO_SPACE or after is None or not _is_health_change(before, after):
-                    raise
-                detach(error)
-                expected = before.revision if before is not None else 0
-                revision = await put_in_reserve(self._member, key, after.encode(), expected)
-                if not revision:
-                    await self.refresh(name)
-                    continue
-            if after is None:
-                self._delete(key, revision)
-                return None
-            # Apply the change now: the next request must see it, and the watch event comes later.
-            created = before.created if before is not None else revision
-            after = replace(after, created=created, revision=revision)
-            self._revisions[key] = revision
-            self._set(name, after, revision)
-            return after
+                return before, attempt > 0
+            written = await self._write(node_key(name), before, after, batcher)
+            await self.refresh()
+            if written:
+                return after, True
         raise CONTENDED
+
+    async def _write(
+        self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher
+    ) -> bool:
+        """Replaces a node's record. Returns False if it is no longer `before`."""
+        expected = before.revision if before is not None else ABSENT
+        if after is None:
+            item = BatchItem(key, expected, BatchAction.DELETE)
+        else:
+            item = BatchItem(key, expected, BatchAction.PUT_KEEP, after.encode())
+        try:
+            return is_applied((await batcher.submit(item))[1])
+        except EtcdError as error:
+            if error != NO_SPACE or after is None or not _is_health_change(before, after):
+                raise
+            detach(error)
+        return bool(await put_in_reserve(self._member, key, item.value, expected))
 
     # ---- TTL checks ------------------------------------------------------------------------
 
@@ -199,17 +231,15 @@ class NodeKeys:
         try:
             async with self._lease_client.granted(ttl_s) as lease:
                 request = TxnRequest(success=[put_op(key, value, lease)])
-                revision, _ = await submit(self._member, CommandKind.TXN, request)
+                await submit(self._member, CommandKind.TXN, request)
         except EtcdError as error:
             if error != NO_SPACE or not registered:
                 raise
             detach(error)
             lease = self._member.new_lease_id()
-            revision = await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s)
-            if not revision:
+            if not await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s):
                 raise CONTENDED from None
-        self._revisions[key] = revision
-        self._leases[node, check_id] = _Lease(lease, ttl_s)
+        await self.refresh()
         if current is not None:
             await self._lease_client.revoke(current.id)
 

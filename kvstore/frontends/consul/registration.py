@@ -7,10 +7,10 @@ so this member catches up before reporting that a service does not exist.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import reduce
-from typing import Any, TypeVar
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from kvstore.audit.request import note
@@ -35,7 +35,7 @@ from kvstore.frontends.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.frontends.consul.nodes import MAINTENANCE, ConsulNode
 from kvstore.frontends.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
-from kvstore.model.consul import consul_data, instance_of, node_of, service_id_of
+from kvstore.model.consul import consul_data, node_of, service_id_of
 from kvstore.model.instances import Instance, check
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key, node_key
@@ -53,6 +53,7 @@ class Registrar:
     def __init__(self, context: ServerContext, view: ConsulView) -> None:
         self._member = context.node
         self._registry = context.registry
+        self._batcher = context.registry.batcher
         self._view = view
         self._keys: NodeKeys = view.keys
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
@@ -68,15 +69,14 @@ class Registrar:
 
     async def find(self, node: str, service_id: str) -> CatalogEntry | None:
         """Returns a service by node and ID, or None."""
-        return await self._find_with_catch_up(node, lambda: self._view.find(node, service_id))
+        return await self._find_with_catch_up(lambda: self._view.find(node, service_id))
 
-    async def _find_with_catch_up(self, node: str, find: Callable[[], T | None]) -> T | None:
+    async def _find_with_catch_up(self, find: Callable[[], T | None]) -> T | None:
         """Runs a lookup. On a miss, catches up with the cluster and retries once."""
         await self._view.settle()
         found = find()
         if found is None:
             await self._registry.catalog.catch_up()
-            await self._keys.refresh(node)
             await self._view.settle()
             found = find()
         return found
@@ -97,25 +97,30 @@ class Registrar:
                 return owners[max(owners, key=self._may_write)]
             return next(iter(owners.values()), None)
 
-        return await self._find_with_catch_up(node, find)
+        return await self._find_with_catch_up(find)
 
     # ---- services --------------------------------------------------------------------------
 
     async def register(
         self,
-        service: Mapping[str, Any],
-        node: str,
-        address: str,
+        requested: Instance,
         check_requests: Sequence[CheckRequest],
         *,
         replace_checks: bool = False,
-    ) -> None:
-        """Registers or updates a service on a node. Raises `ValidationError`, `ApiError` or
-        `EtcdError`."""
-        requested = instance_of(service, node, address)
-        service_id = str(consul_data(requested)["id"])
+        caught_up: bool = False,
+    ) -> Instance:
+        """Registers or updates a service from `instance_of`, and returns it as it was stored.
+
+        With `caught_up`, this member has applied everything that was committed before the request
+        arrived. Raises `ValidationError`, `ApiError` or `EtcdError`.
+        """
+        node, service_id = node_of(requested), service_id_of(requested)
         async with self._lock(node, service_id):
-            entry = await self.find(node, service_id)
+            if caught_up:
+                await self._view.settle()
+                entry = self._view.find(node, service_id)
+            else:
+                entry = await self.find(node, service_id)
             before = entry.instance if entry is not None else None
             if before is not None and before.service != requested.service:
                 # A service with the same ID from another API may be a different application.
@@ -126,7 +131,7 @@ class Registrar:
             stored_node = self._keys.nodes.get(node)
             if stored_node is not None:  # never routable on an unhealthy node, even briefly
                 new = after_node_check(new, *stored_node.worst(), now_ms)
-            await self._put(new, before)
+            stored = await self._put(new, before)
             if before is not None and before.name != new.name:
                 # The service was renamed, or was originally registered through another API.
                 if in_service_maintenance(before):
@@ -138,26 +143,28 @@ class Registrar:
             if replace_checks and before is not None and in_service_maintenance(before):
                 await self._set_maintenance(new, None)  # in Consul, maintenance mode is a check
         await self._remove_from_others(node, service_id, check_requests)
+        return stored
 
     async def _put(
         self, new: Instance, before: Instance | None, moved: Collection[str] = ()
-    ) -> None:
-        """Stores an instance and restarts the TTLs of its checks. The `moved` checks now belong to
-        another service, and keep their leases."""
+    ) -> Instance:
+        """Stores an instance, restarts the TTLs of its checks and returns it as it was stored. The
+        `moved` checks now belong to another service, and keep their leases."""
         node = node_of(new)
         definitions = definitions_of(new)
         heartbeat = heartbeat_check(new, definitions)
         own = {each.id: each for each in definitions if each.ttl_s and each.id != heartbeat}
-        old_ids = {each.id for each in definitions_of(before)} if before is not None else set()
         try:
             for each in own.values():
                 await self._keys.report(node, each.id, each.ttl_s)
-            await self._registry.register(new, persistent=not new.ttl_s, portless=True)
+            result = await self._registry.register(new, persistent=not new.ttl_s, portless=True)
         except (EtcdError, ValidationError):
-            for id_ in own.keys() - old_ids:
+            old = definitions_of(before) if before is not None else []
+            for id_ in own.keys() - {each.id for each in old}:
                 await self._keys.revoke_check(node, id_)
             raise
         await self._revoke_checks(before, {*own, *moved})
+        return result.entry.valid_instance
 
     async def _revoke_checks(self, before: Instance | None, left: Collection[str] = ()) -> None:
         """Revokes the leases of removed TTL checks."""
@@ -202,11 +209,12 @@ class Registrar:
 
     # ---- nodes -----------------------------------------------------------------------------
 
-    async def register_node(self, node: ConsulNode) -> None:
+    async def register_node(self, node: ConsulNode) -> bool:
         """Registers a node or updates its attributes, retaining its checks. As in Consul, it
         replaces a node that has the same ID and another name.
 
-        Raises `ValidationError` if the address is not valid for the node's services.
+        Returns whether it needed a log entry, in which case this member has caught up. Raises
+        `ValidationError` if the address is not valid for the node's services.
         """
         note(node=node.name)
 
@@ -220,14 +228,15 @@ class Registrar:
             ]
         for entry in moved:
             check(entry.valid_instance._replace(address=node.address))
-        replaced: list[str] = []
+        replaced: Sequence[str] = ()
         if node.id and (before is None or before.id != node.id):
-            others = self._keys.nodes.values()
-            replaced = [each.name for each in others if each.id == node.id and each is not before]
+            replaced = self._keys.with_id(node.id)
         for name in replaced:
             self._permit_deregistering(name)
-        await self._keys.change(
-            node.name, lambda before: node if before is None else before.with_attributes(node)
+        _, caught_up = await self._keys.change(
+            node.name,
+            lambda before: node if before is None else before.with_attributes(node),
+            self._batcher,
         )
         for name in replaced:
             await self.deregister_node(name)
@@ -240,6 +249,7 @@ class Registrar:
                     else instance
                 ),
             )
+        return caught_up
 
     async def deregister_node(self, node: str) -> None:
         """Deregisters a node with all its services and checks."""
@@ -252,7 +262,7 @@ class Registrar:
         stored_node = self._keys.nodes.get(node)
         for each in stored_node.checks if stored_node is not None else ():
             await self._keys.revoke_check(node, each.definition.id)
-        await self._keys.change(node, lambda _before: None)
+        await self._keys.change(node, lambda _before: None, self._batcher)
 
     def _permit_deregistering(self, node: str) -> None:
         """Raises unless the client may remove everything on a node, so that a denied request
@@ -276,19 +286,24 @@ class Registrar:
 
     async def _change_node(self, name: str, change: ChangeNode) -> None:
         """Updates a node's record and then propagates the change to its services."""
-        after = await self._keys.change(name, change) or ConsulNode(name, name)
+        stored, _ = await self._keys.change(name, change, self._batcher)
+        after = stored or ConsulNode(name, name)
         await self._view.settle()
         for entry in self._view.on_node(name):
             await self._apply_node_state(entry.valid_instance, after)
 
     async def _apply_node_state(self, instance: Instance, node: ConsulNode) -> None:
         """Applies the node's checks and maintenance mode to a service."""
-        await self._registry.amend(instance.name, node.apply_to)
+        await self._registry.catalog.wait_in_sync()
+        entry = self._registry.catalog.entry(instance.name)
+        current = entry.instance if entry is not None else None
+        if current is None or node.apply_to(current, 0) is not current:
+            await self._registry.amend(instance.name, node.apply_to)
 
     async def sync_with_node(self, instance: Instance) -> None:
         """Applies the current state of its node to a service that an agent registered."""
         name = node_of(instance)
-        await self._keys.refresh(name)
+        await self._keys.refresh()
         await self._apply_node_state(instance, self._keys.nodes.get(name) or ConsulNode(name, name))
 
     # ---- checks ----------------------------------------------------------------------------

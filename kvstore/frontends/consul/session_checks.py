@@ -5,8 +5,7 @@ depends only on the current state, so a member that starts later finds what the 
 
 A member's view of the catalog can lag behind its copy of the sessions. A session is therefore
 evaluated only after the view has caught up with the session's creation. Otherwise, a check that was
-registered just before would appear to be missing. Node records also lag behind services, so
-the node is read from the store before each evaluation.
+registered just before would appear to be missing.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class SessionChecks:
     async def admit(self, session: Session) -> Session:
         """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass."""
         await self._catalog.catch_up()
-        await self._refresh(session.node)
+        await self._refresh()
         session = session._replace(node_created=self._node_created(session.node))
         if failure := self._failure(session):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, failure)
@@ -128,18 +127,18 @@ class SessionChecks:
         changes, topic = self._view.change_index, topic_of("node", session.node)
         while not changes.closed:
             index = changes.index(topic)
-            await self._refresh(session.node)
+            await self._refresh()
             failure = self._failure(session)
             if failure.startswith(_MISSING):  # the check may have moved during the refresh
-                await self._refresh(session.node)
+                await self._refresh()
                 failure = self._failure(session)
             if failure:
                 return failure
             await changes.wait(topic, index, limits.WAIT_DEFAULT_S)
         return ""
 
-    async def _refresh(self, node: str) -> None:
-        await self._view.keys.refresh(node)
+    async def _refresh(self) -> None:
+        await self._view.keys.refresh()
         await self._view.settle()
 
     def _node_created(self, name: str) -> int:

@@ -186,7 +186,6 @@ class CatalogOperations:
         """Evaluates the operations and returns their conditions and writes."""
         if linearizable:
             await self._catalog.catch_up()
-            await self._refresh()
         await self._view.settle()
         entries = []
         for node in self._nodes:
@@ -223,10 +222,6 @@ class CatalogOperations:
         """Refreshes the nodes after the commit, so that the next request sees the changes, and
         revokes the leases of removed checks."""
         if not self.only_reads:
-            await self._refresh()
+            await self._view.keys.refresh()
             for node, check_id in self._removed_ttl_checks:
                 await self._view.keys.revoke_check(node, check_id)
-
-    async def _refresh(self) -> None:
-        for node in self._nodes:
-            await self._view.keys.refresh(node)

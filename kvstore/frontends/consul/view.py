@@ -178,7 +178,7 @@ class ConsulView:
         self._catalog = catalog
         self.change_index = ChangeIndex()
         self._responses = catalog.responses
-        self.keys = NodeKeys(member, self._node_changed)
+        self.keys = NodeKeys(member, catalog, self._node_changed)
         self._instances: dict[InstanceName, Instance] = {}
         """Each instance as of the last time it was indexed."""
         self._services: dict[str, _ServiceCounts] = {}
@@ -207,6 +207,8 @@ class ConsulView:
 
     def try_settle(self) -> bool:
         """Indexes the pending changes now, unless there are many. Returns whether none is left."""
+        if not self.keys.try_settle():
+            return False
         if self._changed and len(self._changed) <= limits.INDEXED_PER_ITERATION:
             self._index_batch()
         return not self._changed

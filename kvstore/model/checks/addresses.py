@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Mapping
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv6Address, ip_address
 
 from kvstore.model.checks.spec import BadCheckError, host_and_port
 
@@ -13,6 +13,9 @@ __all__ = ("BadAddressError", "default_instance_id", "is_host", "is_ip", "split_
 
 _LABEL = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]*")
 _ZONE = re.compile(r"[A-Za-z0-9._-]+")
+_OCTET = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IPV4 = re.compile(rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}")
+"""Matches what `IPv4Address` accepts, in a tenth of the time."""
 
 
 class BadAddressError(ValueError):
@@ -52,10 +55,11 @@ def is_host(address: str) -> bool:
     if ":" in address:
         ip, percent, zone = address.partition("%")
         return is_ip(ip, IPv6Address) and (not percent or _ZONE.fullmatch(zone) is not None)
+    if _IPV4.fullmatch(address):
+        return True
     *labels, last = address.removesuffix(".").split(".")
-    # no host name ends in a number, so this must be a valid IPv4 address
-    if labels and last.isdigit():
-        return is_ip(address, IPv4Address)
+    if labels and last.isdigit():  # no host name ends in a number
+        return False
     return all(_LABEL.fullmatch(each) and each[-1] != "-" for each in (*labels, last))
 
 
@@ -68,6 +72,8 @@ def default_instance_id(service: str, address: str, ports: Mapping[str, int]) ->
 
 def is_ip(text: str, kind: Callable[[str], object] = ip_address) -> bool:
     """Returns whether `text` is an IP address, optionally of a specific family."""
+    if ":" not in text:
+        return kind is not IPv6Address and _IPV4.fullmatch(text) is not None
     try:
         kind(text)
     except ValueError:

@@ -93,8 +93,8 @@ async def test_sessions_depend_on_changes_through_any_member(tmp_path: Path) -> 
 async def test_node_records_that_lag_behind_services(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deliver, loop = NodeKeys._changed, asyncio.get_running_loop()
-    monkeypatch.setattr(NodeKeys, "_changed", lambda *args: loop.call_later(0.1, deliver, *args))
+    deliver, loop = NodeKeys._parse_batch, asyncio.get_running_loop()
+    monkeypatch.setattr(NodeKeys, "_parse_batch", lambda keys: loop.call_later(0.1, deliver, keys))
     async with serving(tmp_path, "a", "b", "c") as client:
         check = {"Node": "n1", "CheckID": "up", "Name": "up", "Status": "passing"}
         web = {"Service": {"Service": "web"}, "Check": {**check, "ServiceID": "web"}}

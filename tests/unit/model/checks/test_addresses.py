@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address
+
 import pytest
 
-from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
+from kvstore.model.checks.addresses import (
+    BadAddressError,
+    default_instance_id,
+    is_ip,
+    split_address,
+)
 
 
 @pytest.mark.parametrize(
@@ -44,3 +51,26 @@ def test_default_id_depends_on_service_address_and_main_port() -> None:
         default_instance_id("web", "10.0.0.1", {"main": 81}),
     ]
     assert len({one, *others}) == 3
+
+
+def test_ipv4_addresses_are_those_of_the_standard_library() -> None:
+    parts = [
+        *map(str, range(300)),
+        "",
+        "00",
+        "01",
+        "001",
+        "0x1",
+        "+1",
+        " 1",
+        "1\n",
+        "\u0661",
+        "1.1",
+    ]
+    for part in parts:
+        for text in (f"{part}.0.0.1", f"10.0.0.{part}", f"10.0.{part}"):
+            try:
+                valid = bool(IPv4Address(text))
+            except ValueError:
+                valid = False
+            assert is_ip(text) == valid, text
