@@ -13,7 +13,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from kvstore.errors import (
@@ -217,16 +217,17 @@ class Interceptors:
         """Registers a bidirectional method with the interceptors. The handler must authenticate the
         caller itself."""
 
+        node, monitor = self._node, self._monitor
+
         def intercepted(writer: StreamWriter) -> Session:
-            self.reject_if_learner()
+            if is_restricted_learner(node):
+                raise NOT_SUPPORTED_FOR_LEARNER
             requires_leader = self.admit("stream", writer.metadata)
-            if (
-                error := self._node.fenced_error or self._node.background_tasks.staleness.error
-            ) is not None:
+            if (error := node.fenced_error or node.background_tasks.staleness.error) is not None:
                 raise error
             session = handler(writer)
-            ticket = self._monitor.add(writer.finish, requires_leader=requires_leader)
-            return _MonitoredSession(session, lambda: self._monitor.remove(ticket))
+            ticket = monitor.add(writer.finish, requires_leader=requires_leader)
+            return _MonitoredSession(session, monitor, ticket)
 
         table.session(path, intercepted)
 
@@ -234,9 +235,12 @@ class Interceptors:
 class _MonitoredSession:
     """A session that unregisters from the leader monitor when it closes."""
 
-    def __init__(self, session: Session, unregister: Callable[[], None]) -> None:
+    __slots__ = ("_monitor", "_session", "_ticket", "half_closed", "received", "take")
+
+    def __init__(self, session: Session, monitor: LeaderMonitor, ticket: int) -> None:
         self._session = session
-        self._unregister = unregister
+        self._monitor = monitor
+        self._ticket = ticket
         self.received = session.received
         self.half_closed = session.half_closed
         self.take = session.take
@@ -246,5 +250,5 @@ class _MonitoredSession:
         return self._session.accepting
 
     def closed(self) -> None:
-        self._unregister()
+        self._monitor.remove(self._ticket)
         self._session.closed()

@@ -31,19 +31,18 @@ class LeaderMonitor:
 
     def add(self, on_lost: Callable[[EtcdError], None], *, requires_leader: bool = True) -> int:
         """Registers `on_lost` to be called once with the error. Returns a ticket for `remove`."""
+        if not self._streams:
+            self._misses = 0
         self._last_ticket += 1
         self._streams[self._last_ticket] = (on_lost, requires_leader)
         if self._timer is None:
-            self._misses = 0
             self._schedule()
         return self._last_ticket
 
     def remove(self, ticket: int) -> None:
-        """Unregisters a stream, and stops the timer if none remain."""
+        """Unregisters a stream. If none remain, the timer stops at the next check, so that short
+        streams do not each start one."""
         self._streams.pop(ticket, None)
-        if not self._streams and self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def _schedule(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(self._period_s, self._check)

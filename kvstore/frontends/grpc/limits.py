@@ -5,6 +5,7 @@ from __future__ import annotations
 __all__ = (
     "GATEWAY_TAKE_BYTES",
     "KEEP_ALIVES_IN_FLIGHT",
+    "KEEP_ALIVE_CACHE_ENTRIES",
     "LEADER_CHECKS",
     "MAX_CLIENT_VERSIONS",
     "REQUEST_OVERHEAD_BYTES",
@@ -31,6 +32,9 @@ GATEWAY_TAKE_BYTES = 64 * 1024
 
 KEEP_ALIVES_IN_FLIGHT = 128
 """Maximum pending keep-alives per stream. Reading is paused at this limit."""
+
+KEEP_ALIVE_CACHE_ENTRIES = 1024
+"""Maximum decoded keep-alive requests that are cached. Each takes under 400 bytes."""
 
 SNAPSHOT_CHUNK_BYTES = 32 * 1024
 """Chunk size of the Snapshot stream, as etcd clients expect it."""

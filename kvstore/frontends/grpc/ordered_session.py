@@ -34,12 +34,13 @@ class OrderedSession:
         self._writer = writer
         self._has_token = carries_token(writer.metadata)
         """Whether the client sent a token. If so, or if authentication is enabled, each request
-        goes through `authorize`."""
+        must be authorized."""
         self._auth_tasks: dict[asyncio.Task[None], None] = {}
         """Tasks that are authenticating and authorizing requests."""
         self._queue: deque[ResponseSlot] = deque()
         self._half_closed = False
         self._failed = False
+        self.is_open = True
 
     @property
     def accepting(self) -> bool:
@@ -54,7 +55,11 @@ class OrderedSession:
 
         `permit` raises if the user lacks permission. `start` receives whether `permit` was called.
         """
-        task = asyncio.get_running_loop().create_task(self._admit_caller(permit, start))
+        self._start_task(self._admit_caller(permit, start))
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs `work` as a task that is canceled when the stream closes."""
+        task = asyncio.get_running_loop().create_task(work)
         self._auth_tasks[task] = None
         task.add_done_callback(lambda done: self._auth_tasks.pop(done, None))
 
@@ -104,6 +109,8 @@ class OrderedSession:
         return responses
 
     def closed(self) -> None:
+        self.is_open = False
         self._queue.clear()
-        for task in list(self._auth_tasks):
-            task.cancel()
+        if self._auth_tasks:
+            for task in list(self._auth_tasks):
+                task.cancel()

@@ -28,8 +28,10 @@ from kvstore.store.node.peer_rpc import (
     integers_of,
 )
 from kvstore.store.node.results import LeaseTimes
-from kvstore.store.statemachine import Job, StateView
+from kvstore.store.statemachine import Job, Principal, StateView
 from kvstore.store.statemachine.features import AUTH
+from kvstore.store.statemachine.jobs import run
+from kvstore.store.storage.errors import StorageError
 
 __all__ = ("LeaseCalls",)
 
@@ -84,15 +86,36 @@ class LeaseCalls:
         elif self._core.renew_lease(lease_id, done):
             self._loop.wake()
 
-    def try_renew(self, lease_id: int) -> int:
-        """Renews a lease if that needs neither waiting nor a permission check.
+    def try_renew(self, lease_id: int, principal: Principal | None = None) -> int:
+        """Renews a lease if `principal` may do so and that needs no waiting.
 
-        Returns the TTL, or 0 if the caller must use `keep_alive`.
+        Returns the TTL, or 0 if the caller must authorize the client and use `keep_alive`.
         """
-        core, node = self._core, self._node
-        if core.applier.machine.auth.enabled or node.stopped or self._space.fenced:
+        core = self._core
+        if not core.is_leader or self._space.fenced or self._node.stopped:
             return 0
+        if core.applier.machine.auth.enabled and not self._permits(principal, lease_id):
+            return 0
+        # This also verifies that the local state, and therefore the check above, is current.
         return core.try_renew(lease_id)
+
+    def _permits(self, principal: Principal | None, lease_id: int) -> bool:
+        """Returns whether the local state can be read now and allows `principal` to renew a
+        lease."""
+        core = self._core
+        machine = core.applier.machine
+        try:
+            if machine.auth.permissions(principal) is None:
+                return True
+            if core.jobs.paused or self._loop.is_turning():
+                return False
+            with machine.view() as view:
+                run(view.permit_leases(principal, (lease_id,), writing=True))
+        except (EtcdError, StorageError) as error:
+            # The regular read reports the denial, or stops the member if the store has failed.
+            error.__traceback__ = None
+            return False
+        return True
 
     def _method(self, permitted: bool) -> str:
         """Returns the RPC to call on the leader. Older versions support only RENEW."""

@@ -17,10 +17,11 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
+from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack
@@ -39,9 +40,12 @@ _RESEND_S: Final = 0.3
 
 
 class _Renewal:
-    __slots__ = ("due", "identity", "lease_ids")
+    __slots__ = ("caller", "due", "identity", "lease_ids")
 
-    def __init__(self, lease_ids: Sequence[int], identity: bytes | None, due: float) -> None:
+    def __init__(
+        self, lease_ids: Sequence[int], identity: bytes | None, due: float, caller: Caller | None
+    ) -> None:
+        self.caller = caller
         self.lease_ids = lease_ids
         self.identity = identity
         self.due = due
@@ -63,16 +67,38 @@ class PendingRenewals:
     ) -> Iterator[None]:
         """Has the leader keep these leases alive during the block, if `principal` may renew
         them."""
-        loop = asyncio.get_running_loop()
-        identity = None if principal is None else principal.packed
-        renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S)
-        self._pending[renewal] = None
-        if self._task is None:
-            self._task = loop.create_task(self._forward_while_pending())
+        renewal = self._add(lease_ids, principal, None)
         try:
             yield
         finally:
             del self._pending[renewal]
+
+    def renew_if_permitted(self, lease_id: int, caller: Caller, done: Done[int]) -> None:
+        """Authorizes a renewal with a linearizable read, and then renews the lease.
+
+        `done` receives the TTL, or 0 if the lease is gone.
+        """
+        renewal = self._add((lease_id,), caller.principal, caller)
+
+        def checked(_result: None, error: EtcdError | None) -> None:
+            del self._pending[renewal]
+            if error is None:
+                self._leases.keep_alive(lease_id, done, True)
+            else:
+                done(None, error)
+
+        self._users.check_renewal(caller, lease_id, checked)
+
+    def _add(
+        self, lease_ids: Sequence[int], principal: Principal | None, caller: Caller | None
+    ) -> _Renewal:
+        loop = asyncio.get_running_loop()
+        identity = None if principal is None else principal.packed
+        renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S, caller)
+        self._pending[renewal] = None
+        if self._task is None:
+            self._task = loop.create_task(self._forward_while_pending())
+        return renewal
 
     def close(self) -> None:
         """Stops forwarding."""
@@ -86,7 +112,7 @@ class PendingRenewals:
             now = loop.time()
             by_identity: dict[bytes | None, dict[int, None]] = {}
             for renewal in self._pending:
-                if renewal.due <= now:
+                if renewal.due <= now and (renewal.caller is None or renewal.caller.deliverable):
                     renewal.due = now + _RESEND_S
                     lease_ids = by_identity.setdefault(renewal.identity, {})
                     lease_ids.update(dict.fromkeys(renewal.lease_ids))

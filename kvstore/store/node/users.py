@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import Protocol
 
 from kvstore.errors import EtcdError, detach
+from kvstore.store.node.callbacks import Done
 from kvstore.store.node.interfaces import Proposer, StateReader
 from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.node.read_queue import Caller, Reading
 from kvstore.store.statemachine import (
     MEMBER,
     AuthMethod,
@@ -51,6 +54,23 @@ class _Member(StateReader, Proposer, Protocol):
     """The part of `Node` that user management uses."""
 
     running: MemberRuntime
+
+    def read(
+        self,
+        start: Reading[None],
+        done: Done[None],
+        *,
+        linearizable: bool,
+        caller: Caller | None = None,
+        short: bool = False,
+    ) -> None: ...
+
+
+def _check_leases(
+    principal: Principal | None, lease_ids: Sequence[int], writing: bool, view: StateView
+) -> Job[None]:
+    if view.auth.enabled:
+        yield from view.permit_leases(principal, lease_ids, writing=writing)
 
 
 class Users:
@@ -152,12 +172,13 @@ class Users:
     ) -> None:
         """Raises EtcdError unless the client may read (or write) all keys attached to the
         leases."""
+        check = partial(_check_leases, principal, lease_ids, writing)
+        await self._node.reading(check, linearizable=True)
 
-        def reading(view: StateView) -> Job[None]:
-            if view.auth.enabled:
-                yield from view.permit_leases(principal, lease_ids, writing=writing)
-
-        await self._node.reading(reading, linearizable=True)
+    def check_renewal(self, caller: Caller, lease_id: int, done: Done[None]) -> None:
+        """Like `permit_leases` for writing to one lease, but passes the outcome to `done`."""
+        check = partial(_check_leases, caller.principal, (lease_id,), True)
+        self._node.read(check, done, linearizable=True, caller=caller, short=True)
 
     async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:
         """Returns the leases for which the client may write all attached keys. Linearizable."""

@@ -319,6 +319,8 @@ class Connection(Output):
             self._reject(flags, stream_id, _OVERLOADED)
             return
         stream = self._factory.open(self, stream_id, request, timeout_s)
+        if stream_id in self._dropped:  # the handler rejected the call, which closed the stream
+            return
         self.streams[stream_id] = stream
         if flags & frames.END_STREAM:
             stream.open = False

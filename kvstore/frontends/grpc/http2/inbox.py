@@ -10,8 +10,7 @@ from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.compression import decompress
 from kvstore.frontends.grpc.http2.flow import ReceiveWindow
-from kvstore.frontends.grpc.http2.messages import MessageReader
-from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
+from kvstore.frontends.grpc.http2.messages import MessageReader, only_message
 
 if TYPE_CHECKING:
     from kvstore.frontends.grpc.http2.connection import Connection
@@ -35,18 +34,26 @@ class Inbox:
     )
 
     def __init__(
-        self, connection: Connection, stream_id: int, max_message_bytes: int, encoding: int
+        self,
+        connection: Connection,
+        stream_id: int,
+        max_message_bytes: int,
+        encoding: int,
+        delivered_bytes: int = 0,
     ) -> None:
+        """`delivered_bytes` is the size of an earlier frame that needed no buffering. One frame is
+        too small to require a WINDOW_UPDATE."""
         self._connection = connection
         self._stream_id = stream_id
         self._encoding = encoding
         self._limit = max_message_bytes
         self._messages = MessageReader(max_message_bytes, encoding)
         self._window = ReceiveWindow(limits.STREAM_WINDOW_BYTES)
+        self._window.pass_through(delivered_bytes)
         self._unread = 0
         self._since = 0.0
         """When the first bytes of the next message were received."""
-        self.total = 0
+        self.total = delivered_bytes
         """Total DATA bytes received, excluding padding."""
 
     def __len__(self) -> int:
@@ -59,12 +66,8 @@ class Inbox:
 
         Otherwise returns None, and the caller must pass the frame to `feed`.
         """
-        length = len(payload) - PREFIX_BYTES
-        if not 0 <= length <= self._limit or self._stream_id in self._connection.unfinished:
-            return None
-        prefix: tuple[int, int] = PREFIX.unpack_from(payload)
-        compressed, announced = prefix
-        if compressed or announced != length:
+        message = only_message(payload, self._limit)
+        if message is None or self._stream_id in self._connection.unfinished:
             return None
         increment = self._window.pass_through(size)
         if increment:
@@ -72,7 +75,7 @@ class Inbox:
                 return None
             self._connection.send_window_update(self._stream_id, increment)
         self.total += len(payload)
-        return payload[PREFIX_BYTES:]
+        return message
 
     def feed(self, payload: bytes, size: int) -> bool:
         """Buffers a DATA payload that consumes `size` bytes of window. Returns False if it exceeds

@@ -6,7 +6,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.http2.compression import IDENTITY
 from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
 
-__all__ = ("MessageReader", "too_large")
+__all__ = ("MessageReader", "only_message", "too_large")
 
 
 def too_large(size: int, limit: int) -> EtcdError:
@@ -16,6 +16,17 @@ def too_large(size: int, limit: int) -> EtcdError:
         Code.RESOURCE_EXHAUSTED,
         f"grpc: received message larger than max ({size} vs. {limit})",
     )
+
+
+def only_message(payload: bytes, limit: int) -> bytes | None:
+    """Returns the message if a DATA payload is exactly one uncompressed message of at most `limit`
+    bytes, and otherwise None."""
+    length = len(payload) - PREFIX_BYTES
+    if not 0 <= length <= limit:
+        return None
+    prefix: tuple[int, int] = PREFIX.unpack_from(payload)
+    compressed, announced = prefix
+    return None if compressed or announced != length else payload[PREFIX_BYTES:]
 
 
 class MessageReader:

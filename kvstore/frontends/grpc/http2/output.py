@@ -203,6 +203,18 @@ class Output:
         self.out.append(frames.headers(stream_id, block, end_stream=end_stream))
         self._notify()
 
+    def write_first_message(self, stream_id: int, message: bytes) -> None:
+        """Appends the response headers and a message that needs only one frame. The caller must
+        then call `sent_data`."""
+        length = len(message)
+        if self._table_update_pending:
+            self.write_headers(stream_id, responses.RESPONSE_HEADERS, end_stream=False)
+            head = frames.data_head(length + responses.PREFIX_BYTES, stream_id)
+            self.out += head, responses.PREFIX.pack(0, length), message
+        else:
+            self._headers_sent += 1
+            self.out += unary_head(stream_id, length), message
+
     def sent_data(self, length: int) -> None:
         """Accounts for a DATA frame that a stream has appended to `out`."""
         self.send_window -= length

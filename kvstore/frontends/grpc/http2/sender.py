@@ -108,7 +108,6 @@ class Sender:
         if (
             self.queued
             or self.done
-            or not self.started
             or connection.paused
             or total > MAX_FRAME
             or total > connection.initial_window + self.delta
@@ -117,9 +116,13 @@ class Sender:
         ):
             return False
         self.delta -= total
-        connection.out.append(
-            _SINGLE_MESSAGE_HEAD.pack(0, total, 0, self._stream_id, 0, length) + message
-        )
+        if self.started:
+            connection.out.append(
+                _SINGLE_MESSAGE_HEAD.pack(0, total, 0, self._stream_id, 0, length) + message
+            )
+        else:
+            self.started = True
+            connection.write_first_message(self._stream_id, message)
         connection.sent_data(total)
         return True
 
@@ -157,7 +160,8 @@ class Sender:
     def discard(self) -> None:
         """Drops all queued data because the client has disconnected."""
         self.done = True
-        self._clear_queue()
+        if self.queued:
+            self._clear_queue()
 
     def _clear_queue(self) -> None:
         self._connection.queue(-self.queued)

@@ -15,6 +15,7 @@ from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Bucket
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.inbox import Inbox
+from kvstore.frontends.grpc.http2.messages import only_message
 from kvstore.frontends.grpc.http2.output import SendState
 from kvstore.frontends.grpc.http2.requests import Request
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
@@ -24,6 +25,7 @@ __all__ = ("BidiCall",)
 
 log = logging.getLogger(__name__)
 
+_CANCELLED: Final = Code.CANCELLED
 _TRUNCATED: Final = EtcdError(Code.INTERNAL, "grpc: stream closed in the middle of a message")
 
 
@@ -37,6 +39,7 @@ class BidiCall(SendingStream):
         "_context",
         "_error",
         "_finished",
+        "_first_bytes",
         "_half_closed",
         "_inbox",
         "_method",
@@ -65,7 +68,10 @@ class BidiCall(SendingStream):
         self._method = request.method
         self.metadata = request.metadata
         self.peer = connection.peer
-        self._inbox = Inbox(connection, stream_id, context.max_message_bytes, request.encoding)
+        self._inbox: Inbox | None = None
+        """Created on demand, because many streams carry a single small request."""
+        self._first_bytes = 0
+        """The size of the frame that was delivered before `_inbox` existed."""
         self._finished = False
         self._error: EtcdError | None = None
         self._half_closed = False
@@ -118,11 +124,20 @@ class BidiCall(SendingStream):
         session = self._session
         if self._finished or session is None:
             return
-        # Fast path: nearly every frame holds exactly one message that can be delivered immediately.
-        deliverable = (
-            not (end or self._unread or self._connection.decompressed_bytes) and session.accepting
-        )
-        message = self._inbox.single_message(payload, size) if deliverable else None
+        # Fast paths: nearly every frame is empty or holds exactly one message, and can be delivered
+        # immediately.
+        message: bytes | None = None
+        if not (self._unread or self._connection.decompressed_bytes) and session.accepting:
+            if end:
+                if not size and self._inbox is None and self._request.content_length < 0:
+                    self._deliver_half_close(session)
+                    return
+            elif self._inbox is not None or self._first_bytes or size != len(payload):
+                message = self._open_inbox().single_message(payload, size)
+            else:
+                message = only_message(payload, self._context.max_message_bytes)
+                if message is not None:
+                    self._first_bytes = size
         if message is None:
             self._buffer(payload, size, end)
             return
@@ -133,15 +148,28 @@ class BidiCall(SendingStream):
         except Exception as error:
             self._failed(error)
 
+    def _open_inbox(self) -> Inbox:
+        inbox = self._inbox
+        if inbox is None:
+            inbox = self._inbox = Inbox(
+                self._connection,
+                self._stream_id,
+                self._context.max_message_bytes,
+                self._request.encoding,
+                self._first_bytes,
+            )
+        return inbox
+
     def _buffer(self, payload: bytes, size: int, end: bool) -> None:
         """Buffers a frame until it completes a message and the session accepts it."""
+        inbox = self._open_inbox()
         try:
-            if not self._context.buffer_data(self, self._inbox, payload, size):
+            if not self._context.buffer_data(self, inbox, payload, size):
                 self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
                 return
         except EtcdError as error:
             self.finish(error)
-        if end and not self._matches_content_length():
+        if end and self._request.content_length not in (-1, inbox.total):
             self._connection.reset(self._stream_id, ErrorCode.PROTOCOL_ERROR)
             return
         self._unread = True
@@ -150,22 +178,20 @@ class BidiCall(SendingStream):
     def half_closed(self) -> None:
         self.data(b"", 0, True)
 
-    def _matches_content_length(self) -> bool:
-        return self._request.content_length in (-1, self._inbox.total)
-
     def _deliver(self) -> None:
         """Delivers buffered messages for as long as the session accepts them."""
         session, method, table = self._session, self._method, self._context.table
         if session is None:
             return
+        inbox = self._open_inbox()
         try:
             while not self._finished and session.accepting:
                 if self._connection.decompression_exhausted:
                     self._connection.mark_ready(self._stream_id, self)
                     return
-                payload = self._inbox.next()
+                payload = inbox.next()
                 if payload is None:
-                    self._all_read(session)
+                    self._all_read(session, inbox)
                     return
                 method.received += 1
                 table.received_bytes += len(payload)
@@ -173,15 +199,21 @@ class BidiCall(SendingStream):
         except Exception as error:
             self._failed(error)
 
-    def _all_read(self, session: Session) -> None:
+    def _all_read(self, session: Session, inbox: Inbox) -> None:
         self._unread = False
         if self.open:
-            self._inbox.release_window()
+            inbox.release_window()
         elif not self._half_closed:
-            self._half_closed = True
-            if len(self._inbox):
+            if len(inbox):
                 raise _TRUNCATED
+            self._deliver_half_close(session)
+
+    def _deliver_half_close(self, session: Session) -> None:
+        self._half_closed = True
+        try:
             session.half_closed()
+        except Exception as error:
+            self._failed(error)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, EtcdError):
@@ -239,7 +271,7 @@ class BidiCall(SendingStream):
 
     def lost(self) -> None:
         self._sender.discard()
-        self._close(Code.CANCELLED)
+        self._close(_CANCELLED)
 
     def stop(self) -> None:
         self._abort(STOPPED)
@@ -260,9 +292,12 @@ class BidiCall(SendingStream):
             self._method.durations.add(monotonic() - self._started_at)
         if self._bucket is not None:
             self._context.deadlines.remove(self, self._bucket)
-        self._inbox.close()
-        if self._session is not None:
+        if self._inbox is not None:
+            self._inbox.close()
+        # The session refers to this call. Without the cycle, reference counting frees both.
+        session, self._session = self._session, None
+        if session is not None:
             try:
-                self._session.closed()
+                session.closed()
             except Exception:
                 log.exception("%s failed while closing its session", self._method.path)

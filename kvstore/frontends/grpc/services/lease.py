@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
-from kvstore.frontends.grpc import validation
-from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc import limits, validation
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter, reply_callback
 from kvstore.frontends.grpc.delayed_calls import after_alarm
 from kvstore.frontends.grpc.encoding import serialize
@@ -101,24 +102,67 @@ class LeaseService:
         return _KeepAliveSession(self._node, self._interceptors.authenticator, writer)
 
 
+class _Request:
+    """A decoded keep-alive request. Streams that renew the same lease share one."""
+
+    __slots__ = ("_response", "_ttl_s", "lease_id", "payload")
+
+    def __init__(self, payload: bytes | None, lease_id: int) -> None:
+        self.payload = payload
+        """The encoded request, or None if it is too large to retain."""
+        self.lease_id = lease_id
+        self._ttl_s = -1
+        self._response = b""
+
+    def response(self, ttl_s: int) -> bytes:
+        """Returns the encoded response without its header."""
+        if ttl_s != self._ttl_s:
+            self._ttl_s, self._response = ttl_s, encode_renewal(self.lease_id, ttl_s)
+        return self._response
+
+
+def _decode(payload: bytes) -> _Request:
+    lease_id = validation.parse_streamed(rpc_pb2.LeaseKeepAliveRequest, payload).ID
+    return _Request(payload if len(payload) <= _REQUEST_BYTES else None, lease_id)
+
+
+@lru_cache(limits.KEEP_ALIVE_CACHE_ENTRIES)
+def _decode_cached(payload: bytes) -> _Request:
+    """Like `_decode`, for clients that open a new stream for each keep-alive."""
+    return _decode(payload)
+
+
+_NO_REQUEST: Final = _Request(None, 0)
+
+
 class _Renewal(ResponseSlot):
-    """A pending lease renewal."""
+    """A pending lease renewal. It is also the `Caller` of the read that authorizes it."""
 
-    __slots__ = ("_header", "_lease_id", "_session")
+    __slots__ = ("_header", "_session", "peer", "principal", "request")
 
-    def __init__(self, session: _KeepAliveSession, header: bytes, lease_id: int) -> None:
+    def __init__(
+        self, session: _KeepAliveSession, peer: str, header: bytes, request: _Request
+    ) -> None:
         super().__init__()
+        self.principal: Principal | None = None
+        self.peer = peer
         self._session = session
         self._header = header
-        self._lease_id = lease_id
+        self.request = request
+
+    @property
+    def deliverable(self) -> bool:
+        return self._session.is_open
 
     def done(self, ttl_s: int | None, error: EtcdError | None) -> None:
         """Handles the lessor's result."""
+        if not self._session.is_open:
+            return
         if error is not None and error != LEASE_NOT_FOUND:
             self._session.fail(error)
             return
         # A missing lease is reported as TTL 0, and the stream stays open.
-        self.response = self._header + encode_renewal(self._lease_id, ttl_s or 0)
+        self.response = self._header + self.request.response(ttl_s or 0)
         self._session.complete(self)
 
 
@@ -128,44 +172,53 @@ class _KeepAliveSession(OrderedSession):
     def __init__(self, node: Node, authenticator: Authenticator, writer: StreamWriter) -> None:
         super().__init__(authenticator, writer)
         self._node = node
-        # Most streams renew a single lease, so the last request and response are cached.
-        self._request: bytes | None = None
-        self._lease_id = 0
-        self._ttl_s = 0
-        self._encoded_renewal = b""
+        self._request = _NO_REQUEST
+        """The current request. Most streams renew a single lease, and so repeat it."""
 
     def received(self, payload: bytes) -> None:
-        if payload != self._request:
-            self._lease_id = validation.parse_streamed(rpc_pb2.LeaseKeepAliveRequest, payload).ID
-            self._request = payload if len(payload) <= _REQUEST_BYTES else None
-            self._ttl_s = 0
-        node, lease_id = self._node, self._lease_id
+        request = self._request
+        if payload != request.payload:
+            decode = _decode_cached if len(payload) <= _REQUEST_BYTES else _decode
+            request = self._request = decode(payload)
+        node = self._node
         # As in etcd, the header has the revision from before the renewal.
         header = node.header(node.revision)
-        checked = self._has_token or self._authenticator.auth.enabled
-        ttl_s = 0 if checked else node.try_renew(lease_id)
-        if ttl_s:
-            if ttl_s != self._ttl_s:
-                self._ttl_s, self._encoded_renewal = ttl_s, encode_renewal(lease_id, ttl_s)
-            response = header + self._encoded_renewal
-            if self._queue or not self._writer.offer(response):
-                self._queue.append(ResponseSlot(response))
-                self._writer.wake()
+        authenticator = self._authenticator
+        principal: Principal | None = None
+        if self._has_token or authenticator.auth.enabled:
+            try:
+                principal = authenticator.find(self._writer)
+            except LoginNotAppliedError:
+                self._start_task(self._renew_after_login(self._enqueue(header)))
+                return
+        ttl_s = node.try_renew(request.lease_id, principal)
+        if not ttl_s:
+            self._renew(self._enqueue(header), principal)
             return
-        renewal = _Renewal(self, header, lease_id)
+        response = header + request.response(ttl_s)
+        if self._queue or not self._writer.offer(response):
+            self._queue.append(ResponseSlot(response))
+            self._writer.wake()
+
+    def _enqueue(self, header: bytes) -> _Renewal:
+        """Reserves the position of the current request's response."""
+        renewal = _Renewal(self, self._writer.peer, header, self._request)
         self._queue.append(renewal)
-        if checked:
-            self._renew_if_permitted(renewal, lease_id)
+        return renewal
+
+    def _renew(self, renewal: _Renewal, principal: Principal | None) -> None:
+        """Renews a lease that needs the leader, a quorum or a permission check that must wait."""
+        lease_id = renewal.request.lease_id
+        if self._authenticator.auth.enabled:
+            renewal.principal = principal
+            self._node.renewals.renew_if_permitted(lease_id, renewal, renewal.done)
         else:
-            node.lease_keep_alive(lease_id, renewal.done)
+            self._node.lease_keep_alive(lease_id, renewal.done)
 
-    def _renew_if_permitted(self, renewal: _Renewal, lease_id: int) -> None:
-        node = self._node
-        self.authorize(
-            lambda principal: self._authorize(principal, lease_id),
-            lambda permitted: node.lease_keep_alive(lease_id, renewal.done, permitted),
-        )
-
-    async def _authorize(self, principal: Principal | None, lease_id: int) -> None:
-        with self._node.renewals.keeping_alive((lease_id,), principal):
-            await self._node.users.permit_leases(principal, (lease_id,), writing=True)
+    async def _renew_after_login(self, renewal: _Renewal) -> None:
+        try:
+            principal = await self._authenticator.wait(self._writer)
+        except EtcdError as error:
+            self.fail(error)
+        else:
+            self._renew(renewal, principal)

@@ -110,7 +110,10 @@ class LocalNode:
         self.metrics = Metrics()
         self.calls = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
-        self.renewals = SimpleNamespace(keeping_alive=lambda _leases, _principal: nullcontext())
+        self.renewals = SimpleNamespace(
+            keeping_alive=lambda _leases, _principal: nullcontext(),
+            renew_if_permitted=self._renew_if_permitted,
+        )
         self._pumping = False
         self._deadlines: dict[int, float] = {}
         self._ticker: asyncio.TimerHandle | None = None
@@ -271,9 +274,21 @@ class LocalNode:
         self.start()
 
     def lease_keep_alive(self, lease_id: int, done: Done, permitted: bool = False) -> None:
-        done(self.try_renew(lease_id), None)
+        done(self._renew(lease_id), None)
 
-    def try_renew(self, lease_id: int) -> int:
+    def _renew_if_permitted(self, lease_id: int, caller: Call, done: Done) -> None:
+        try:
+            with self.machine.view() as view:
+                run(view.permit_leases(caller.principal, (lease_id,), writing=True))
+        except EtcdError as error:
+            done(None, error)
+        else:
+            self.lease_keep_alive(lease_id, done, True)
+
+    def try_renew(self, lease_id: int, principal: Principal | None = None) -> int:
+        return 0 if self.machine.auth.enabled else self._renew(lease_id)
+
+    def _renew(self, lease_id: int) -> int:
         lease = self.machine.leases.get(lease_id)
         if lease is None:
             return 0

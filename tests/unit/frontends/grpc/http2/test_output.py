@@ -105,10 +105,19 @@ def test_immediate_send_schedules_a_flush() -> None:
 def started_sender() -> tuple[Output, Sender]:
     output = Output(Counter())
     sender = Sender(output, 1)
-    assert not sender.try_send(b"first"), "the headers have not been sent"
     sender.send([b"first"])
     output.flushed()
     return output, sender
+
+
+@pytest.mark.parametrize("table_update_pending", [False, True])
+def test_fast_path_sends_the_response_headers_like_send(table_update_pending: bool) -> None:
+    fast, regular = Output(Counter()), Output(Counter())
+    fast._table_update_pending = regular._table_update_pending = table_update_pending
+    assert Sender(fast, 1).try_send(b"first")
+    Sender(regular, 1).send([b"first"])
+    assert b"".join(fast.out) == b"".join(regular.out)
+    assert (fast.sent, fast.send_window) == (regular.sent, regular.send_window)
 
 
 def test_fast_path_produces_same_output_as_send() -> None:

@@ -1,0 +1,210 @@
+"""Keep-alives as the Go client's KeepAliveOnce sends them, each on a new stream."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+from pathlib import Path
+
+import hpack
+
+from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, Code
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.connection import Connection
+from kvstore.frontends.grpc.http2.deadlines import Deadlines
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
+from kvstore.frontends.grpc.http2.errors import ErrorCode
+from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
+from kvstore.frontends.grpc.http2.sessions import BidiCall
+from kvstore.frontends.grpc.logins import PasswordLogin
+from kvstore.frontends.grpc.services.method_table import build_api
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.node import Node
+from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.statemachine import CommandKind
+from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
+from tests.unit.store.node.nodes import Nodes, grant, running, until
+from tests.unit.store.node.on_loop import on_loop
+
+PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
+
+
+class GoClient:
+    """A connection to one member that sends the same frames as grpc-go."""
+
+    def __init__(self, node: Node) -> None:
+        loop = asyncio.get_running_loop()
+        api = build_api(node, None, CONFIG)
+        self.node = node
+        self.method = api.table.get(PATH)
+        self.logins = PasswordLogin(node, api.interceptors.authenticator, CONFIG)
+        dispatcher = Dispatcher(api.table, 2000, Deadlines(loop.time, loop.call_later))
+        self.connection = Connection(dispatcher, "test", clock=loop.time, on_output=lambda: None)
+        self.connection.feed(frames.PREFACE + frames.settings(()))
+        self._encoder, self._decoder = hpack.Encoder(), hpack.Decoder()
+        self._stream_id = -1
+
+    def send(self, lease: int, metadata: dict[str, str]) -> None:
+        """Opens a stream and sends one request."""
+        self._stream_id += 2
+        head = {":method": "POST", ":scheme": "http", ":path": PATH}
+        block = self._encoder.encode(head | {"content-type": "application/grpc"} | metadata)
+        message = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
+        self.connection.feed(
+            frames.headers(self._stream_id, block, end_stream=False)
+            + frames.data_head(PREFIX_BYTES + len(message), self._stream_id)
+            + PREFIX.pack(0, len(message))
+            + message
+        )
+
+    def receive(self) -> list[int | str]:
+        """Returns the TTL or the error message if it has arrived."""
+        self.connection.pump()
+        received = frames.FrameSplitter().feed(b"".join(self.connection.out))
+        self.connection.flushed()
+        results: list[int | str] = []
+        for kind, flags, _, payload in received:
+            if kind == frames.DATA:
+                response = rpc_pb2.LeaseKeepAliveResponse.FromString(payload[PREFIX_BYTES:])
+                results.append(response.TTL)
+            elif kind == frames.HEADERS and flags & frames.END_STREAM:
+                results.append(dict(self._decoder.decode(payload))["grpc-message"])
+        return results
+
+    def cancel(self) -> None:
+        self.connection.feed(
+            frames.data_head(0, self._stream_id, frames.END_STREAM)
+            + frames.rst_stream(self._stream_id, ErrorCode.CANCEL)
+        )
+
+    async def keep_alive_once(self, lease: int, token: str = "") -> int | str:
+        self.send(lease, {"token": token} if token else {})
+        (result,) = await until(self.receive)
+        self.cancel()
+        return result
+
+
+async def enable_auth(nodes: Nodes) -> tuple[list[GoClient], str]:
+    """Returns a client per member, the leader's first, and the token of a user who may write k."""
+    leader = await nodes.leader_of_all()
+    frontend = Frontend(leader)
+    await add(leader, frontend, "root", "root")
+    await add(leader, frontend, "al", "role")
+    await leader.users.change(AuthChange.ENABLE, b"", None)
+    followers = [node for node in nodes.by_name.values() if node is not leader]
+    clients = [GoClient(node) for node in (leader, *followers)]
+    return clients, await clients[0].logins.log_in("al", "al", "")
+
+
+async def grant_as_member(node: Node, ttl_s: int) -> int:
+    request = rpc_pb2.LeaseGrantRequest(ID=node.new_lease_id(), TTL=ttl_s)
+    await node.submit(CommandKind.LEASE_GRANT, request.SerializeToString(), MEMBER)
+    return int(request.ID)
+
+
+@on_loop
+async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        client = GoClient(await nodes.leader())
+        lease = await grant(client.node, 600)
+        calls = []
+        for _ in range(5):
+            client.send(lease, {})
+            calls += client.connection.streams.values()
+            assert await until(client.receive) == [600]
+            client.cancel()
+        await asyncio.sleep(0)
+        client.receive()
+        assert all(type(call) is BidiCall for call in calls)
+        unreferenced = [object()]
+        assert {*map(sys.getrefcount, calls)} == {*map(sys.getrefcount, unreferenced)}
+        method = client.method
+        counts = method.started, method.received, method.sent, method.handled[Code.CANCELLED]
+        assert counts == (5, 5, 5, 5)
+
+
+@on_loop
+async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        client = GoClient(await nodes.leader())
+        client.send(1, {"client-api-version": "é"})
+        assert client.receive() == ["etcdserver: invalid client api version"]
+        assert not client.connection.streams
+
+
+@on_loop
+async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> None:
+    rng = random.Random(45)
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        clients, token = await enable_auth(nodes)
+        leader = clients[0]
+        lease = await grant_as_member(leader.node, 600)
+        attached, granted, immediate = False, False, 0
+        for _ in range(40):
+            writer = rng.choice(clients)
+            step = rng.choice(("attach", "grant", "login"))
+            if step == "attach":
+                attached = not attached
+                put = rpc_pb2.PutRequest(key=b"other", lease=lease if attached else 0)
+                await writer.node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+            elif step == "login":
+                token = await writer.logins.log_in("al", "al", "")
+            elif granted := not granted:
+                perm = {"key": b"other", "permType": "WRITE"}
+                kind = AuthChange.ROLE_GRANT_PERMISSION
+                await change(writer.node, kind, MEMBER, name="role", perm=perm)
+            else:
+                kind = AuthChange.ROLE_REVOKE_PERMISSION
+                await change(writer.node, kind, MEMBER, role="role", key=b"other")
+            expected = PERMISSION_DENIED.message if attached and not granted else 600
+            for client in rng.sample(clients, 3):
+                assert await client.keep_alive_once(lease, token) == expected
+            leader.send(lease, {"token": token})
+            immediate += bool(leader.connection.out)
+            assert await until(leader.receive) == [expected]
+            leader.cancel()
+        assert immediate, "the leader never renewed without waiting"
+        for client in clients:
+            assert await client.keep_alive_once(lease + 1, token) == 0
+            assert await client.keep_alive_once(lease) == USER_EMPTY.message
+        await change(clients[1].node, AuthChange.USER_DELETE, MEMBER, name="al")
+        for client in clients:
+            assert await client.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
+
+
+@on_loop
+async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        (leader, follower, _), token = await enable_auth(nodes)
+        lease = await grant_as_member(leader.node, 600)
+        assert await leader.keep_alive_once(lease, token) == 600
+        applier = leader.node.running.core.applier
+        applier._paused = True
+        await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
+        leader.send(lease, {"token": token})
+        assert not leader.receive()
+        applier._paused = False
+        leader.node.running.loop.wake()
+        assert await until(leader.receive) == [INVALID_AUTH_TOKEN.message]
+
+
+@on_loop
+async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        (leader, follower, _), token = await enable_auth(nodes)
+        lease = await grant_as_member(leader.node, 2)
+        assert await follower.keep_alive_once(lease, token) == 2
+        jobs = follower.node.running.core.jobs
+        jobs.paused = True
+        follower.send(lease, {"token": token})
+        await asyncio.sleep(4)
+        assert lease in leader.node.machine.leases
+        assert not follower.receive()
+        follower.cancel()
+        await until(lambda: lease not in leader.node.machine.leases)
+        jobs.paused = False
+        follower.node.running.loop.wake()
+        await until(lambda: not follower.node.renewals._pending)
