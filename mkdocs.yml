@@ -142,4 +142,5 @@ nav:
           - internals/leases.md
           - internals/service-registration.md
           - internals/route-configuration.md
+          - internals/http-fast-path.md
       - contributing.md
