@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,15 +25,33 @@ _ALLOWED: Final = ((b"?", b""), (b"bench/", b"bench0"))
 class Security:
     """Optional TLS on client and peer ports, and a user restricted to the benchmark's keys."""
 
-    def __init__(self, directory: Path, *, tls: bool = False, users: bool = False) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        tls: bool = False,
+        users: bool = False,
+        client_certificates: bool = False,
+        allowed: Sequence[tuple[bytes, bytes]] = _ALLOWED,
+    ) -> None:
         self.users = users
+        self.credentials = f"{_NAME}:{_NAME}"
+        self._allowed = allowed
         self.authority = ""
         """The path of the CA certificate, or empty without TLS."""
         self._own: IssuedCertificate | None = None
+        self.identity: tuple[str, str] | None = None
+        """The paths of the user's certificate and key, if clients must present one."""
         if tls:
             authority = CertificateAuthority(directory.resolve())
             self.authority = str(authority.file)
             self._own = authority.issue("member")
+            if client_certificates:
+                issued = authority.issue(_NAME)
+                self.identity = (str(issued.cert), str(issued.key))
+
+    def settings(self, token: str = "") -> ConnectionSettings:
+        return ConnectionSettings(self.authority, token, self.identity)
 
     def prepare(self, cluster: Cluster) -> None:
         """Adds the TLS flags to servers that have not been started yet."""
@@ -53,17 +72,19 @@ class Security:
                 f"--peer-trusted-ca-file={self.authority}",
                 "--peer-client-cert-auth",
             )
+            if self.identity is not None:
+                server.extra += ("--client-cert-auth", f"--trusted-ca-file={self.authority}")
 
     def add_users(self, port: int) -> None:
         """Creates the users and enables authentication in a new cluster. Raises CallError."""
-        with Caller(port, ConnectionSettings(self.authority)) as call:
+        with Caller(port, self.settings()) as call:
             for name in (_ROOT, _NAME):
                 user = rpc_pb2.AuthUserAddRequest(name=name, password=name)
                 call(_AUTH + "UserAdd", user.SerializeToString())
                 call(_AUTH + "RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name).SerializeToString())
                 held = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=name)
                 call(_AUTH + "UserGrantRole", held.SerializeToString())
-            for key, range_end in _ALLOWED:
+            for key, range_end in self._allowed:
                 permission = auth_pb2.Permission(
                     permType=auth_pb2.Permission.READWRITE, key=key, range_end=range_end
                 )
@@ -76,6 +97,6 @@ class Security:
         if not self.users:
             return ""
         request = rpc_pb2.AuthenticateRequest(name=_NAME, password=_NAME)
-        with Caller(port, ConnectionSettings(self.authority)) as call:
+        with Caller(port, self.settings()) as call:
             response = call(_AUTH + "Authenticate", request.SerializeToString())
         return str(rpc_pb2.AuthenticateResponse.FromString(response).token)

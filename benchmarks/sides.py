@@ -230,7 +230,7 @@ class Side:
             return ConnectionSettings()
         if not self.token:
             self.token = self.protection.log_in((server or self.leader).client_port)
-        return ConnectionSettings(self.protection.authority, self.token)
+        return self.protection.settings(self.token)
 
     def call(self, server: Server, path: str, message: bytes, timeout_s: float = 30.0) -> bytes:
         """Sends one call to one member. Raises CallError."""

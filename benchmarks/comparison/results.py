@@ -56,7 +56,6 @@ class Document:
     """The results of one command, with what is needed to reproduce them."""
 
     suite: str
-    command: str
     machine: dict[str, Any]
     versions: dict[str, str]
     """The version of each peer and tool."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shlex
 import signal
 import sys
 import tempfile
@@ -21,10 +20,11 @@ from statistics import median
 from benchmarks.comparison.processes import InvalidRunError, wait_until_idle
 from benchmarks.comparison.results import Document, Result, Run
 from benchmarks.host import describe_machine
+from benchmarks.sides import StoreError
 from tests.support.builds import BUILDS, COMPILED, ROOT, choose
 from tests.support.servers import Cluster, make_cluster
 
-__all__ = ("RESULTS", "Session", "main", "pids_of")
+__all__ = ("RESULTS", "Session", "main", "parser_of", "pids_of")
 
 RESULTS = ROOT / "benchmarks" / "results"
 _ATTEMPTS = 2
@@ -38,6 +38,7 @@ class Session:
     """One invocation of a comparison: its options and its results so far."""
 
     def __init__(self, suite: str, options: argparse.Namespace) -> None:
+        self.options = options
         self.rows: list[str] = options.only
         self.builds: list[str] = [build for build in BUILDS if build in options.build]
         self.seconds: float = options.seconds
@@ -58,7 +59,6 @@ class Session:
         self.path: Path = options.json or RESULTS / time.strftime(f"{suite}-%Y%m%d-%H%M%S.json")
         self.document = Document(
             suite,
-            shlex.join(["python", "-m", f"benchmarks.{suite}", *sys.argv[1:]]),
             describe_machine(self._directory),
             {},
             options.pairs,
@@ -142,10 +142,10 @@ def _positive(text: str) -> int:
     return int(text)
 
 
-def main(
-    suite: str, description: str, rows: Sequence[str], seconds: int, run: Callable[[Session], None]
-) -> int:
-    """Parses the options and calls `run`. Returns 1 on an error, and 2 if a figure is missing."""
+def parser_of(
+    suite: str, description: str, rows: Sequence[str], seconds: int
+) -> argparse.ArgumentParser:
+    """Returns a parser of the options that every comparison has."""
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks.{suite}", description=description)
     add = parser.add_argument
     add("--only", type=_some_of(rows), default=list(rows), metavar="ROW,…", help=", ".join(rows))
@@ -159,13 +159,17 @@ def main(
     add("--alone", action="store_true", help="measure kvstore only, for tuning")
     add("--directory", type=Path, default=ROOT / "build", help="for servers' data (not a tmpfs)")
     add("--json", type=Path, help=f"result file (default: benchmarks/results/{suite}-<time>.json)")
-    options = parser.parse_args()
+    return parser
+
+
+def main(suite: str, options: argparse.Namespace, run: Callable[[Session], None]) -> int:
+    """Calls `run`. Returns 1 on an error, and 2 if a figure is missing."""
     # Stop the servers on SIGTERM too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         session = Session(suite, options)
         run(session)
-    except (InvalidRunError, ValueError) as error:
+    except (InvalidRunError, StoreError, ValueError) as error:
         print(f"benchmarks.{suite}: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

@@ -5,16 +5,18 @@ Peers and tools that are not installed are skipped. A full run takes about seven
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import functools
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.comparison.processes import Program
 from benchmarks.comparison.results import Result, Run
-from benchmarks.comparison.session import Session, main
+from benchmarks.comparison.session import Session, main, parser_of
 from benchmarks.discovery import contenders, loads
 from benchmarks.discovery.background import CHANGES_PER_S
 from benchmarks.discovery.contenders import CONSUL, COREDNS, Contender
@@ -31,14 +33,11 @@ class Row:
     peers: tuple[str, ...]
     churn: bool = False
 
-    @property
-    def services(self) -> int:
-        return 2000 if self.churn else 200
-
 
 _HTTP_PEERS = ("consul", "consul-cached")
 _DNS_PEERS = (*_HTTP_PEERS, "coredns")
-_CHURN = f"2,000 services, {CHANGES_PER_S} changes/s"
+_SERVICES = 200
+_CHURN = f"{{services:,}} services, {CHANGES_PER_S} changes/s"
 ROWS = (
     Row("health", "Health lookups", WRK, _HTTP_PEERS),
     Row("dns", "DNS A and SRV", DNSPERF, _DNS_PEERS),
@@ -82,7 +81,7 @@ def _etcd_for_coredns(session: Session) -> Kind | None:
 
 def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind | None) -> None:
     """Starts and loads new clusters, and measures rows that have the same number of services."""
-    services = rows[0].services
+    services = session.options.churn_services if rows[0].churn else _SERVICES
     with session.scratch() as scratch, contextlib.ExitStack() as stack:
         clusters = [
             contenders.kvstore(build, session.members(build, scratch), services)
@@ -92,9 +91,13 @@ def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind 
             clusters.append(contenders.consul(scratch, services))
         if etcd is not None and any("coredns" in row.peers for row in rows):
             clusters.append(contenders.coredns(scratch, services, etcd))
-        running: list[Contender] = []
-        for cluster in clusters:
-            running += stack.enter_context(cluster)
+        # The pool is left last, so that an interrupt first stops the servers that it waits for.
+        pool = stack.enter_context(ThreadPoolExecutor())
+        started = [stack.enter_context(cluster) for cluster in clusters]
+        list(pool.map(Contender.load, [sharing[0] for sharing in started]))
+        running = [each for sharing in started for each in sharing]
+        for each in running:
+            each.wait_until_loaded()
         for each in running[: len(session.builds)]:
             leader, follower, _ = each.pids
             print(
@@ -103,8 +106,8 @@ def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind 
                 flush=True,
             )
         for row in rows:
-            result = Result(row.name, row.title, row.tool.name if row.tool else "")
-            result.unit = "/s" if row.tool else "ms"
+            tool, unit = (row.tool.name, "/s") if row.tool else ("", "ms")
+            result = Result(row.name, row.title.format(services=services), tool, unit)
             runs = {
                 each.name: functools.partial(_run_once, row, each, scratch, session.seconds)
                 for each in running
@@ -131,5 +134,14 @@ def run(session: Session) -> None:
             _measure(session, some, consul=consul, etcd=etcd)
 
 
+def _parser() -> argparse.ArgumentParser:
+    parser = parser_of("discovery", __doc__, [row.name for row in ROWS], seconds=3)
+    parser.add_argument(
+        "--churn-services", type=int, choices=(200, 500, 1000, 2000, 5000), default=2000,
+        help="number of services in the rows with churn (default: 2000)",
+    )  # fmt: skip
+    return parser
+
+
 if __name__ == "__main__":
-    sys.exit(main("discovery", __doc__, [row.name for row in ROWS], 3, run))
+    sys.exit(main("discovery", _parser().parse_args(), run))

@@ -11,11 +11,10 @@ from typing import Any
 
 from benchmarks.comparison.processes import InvalidRunError
 
-__all__ = ("INSTANCES", "NODES", "PORT", "Catalog", "EtcdCatalog", "call", "name_of")
+__all__ = ("INSTANCES", "PORT", "Catalog", "EtcdCatalog", "call", "name_of")
 
 INSTANCES = 10
 """The number of instances of each service."""
-NODES = 200
 PORT = 8080
 _TXN_OPERATIONS = 60
 """Consul allows 64 operations in a transaction."""
@@ -42,7 +41,7 @@ def call(port: int, method: str, path: str, body: object = None) -> tuple[Any, i
 
 
 class Catalog:
-    """Services in a Consul API. Each instance has two tags, metadata and a passing check."""
+    """Services in a Consul API, on as many nodes. Each instance has tags and a passing check."""
 
     def __init__(self, services: int) -> None:
         self.services = services
@@ -68,11 +67,11 @@ class Catalog:
 
     def registration(self, service: int, instance: int) -> dict[str, Any]:
         """Returns the body of `PUT /v1/catalog/register` for one instance."""
-        node = (service * INSTANCES + instance) % NODES
+        node = (service * INSTANCES + instance) % self.services
         service_id = f"{name_of(service)}-{instance}"
         return {
             "Node": f"node-{node}",
-            "Address": f"10.200.0.{node + 1}",
+            "Address": f"172.16.{node // 250}.{node % 250 + 1}",
             "Service": {
                 "ID": service_id,
                 "Service": name_of(service),

@@ -1,4 +1,4 @@
-"""Starts kvstore, Consul and CoreDNS on loopback, and loads the same services into each."""
+"""Starts kvstore, Consul and CoreDNS on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from benchmarks.discovery.catalog import Catalog, EtcdCatalog, call, name_of
 from benchmarks.sides import Kind, Side
 from tests.support.servers import Cluster, free_ports, make_cluster
 
-__all__ = ("CONSUL", "COREDNS", "Contender", "consul", "coredns", "eventually", "kvstore")
+__all__ = ("CONSUL", "COREDNS", "Contender", "consul", "coredns", "kvstore")
 
 CONSUL = Program("consul", "KVSTORE_CONSUL", "install it from developer.hashicorp.com", "version")
 COREDNS = Program("coredns", "KVSTORE_COREDNS", "install it from coredns.io", "-version")
@@ -83,8 +83,20 @@ class Contender:
         }
         return [targets.get(record.target, "no address") for record in records]
 
+    def load(self) -> None:
+        """Stores the catalog. Raises InvalidRunError."""
+        self.catalog.load(self.write_port)
 
-def eventually(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
+    def wait_until_loaded(self) -> None:
+        """Waits until DNS returns all instances of the last service. Raises InvalidRunError."""
+        last = self.catalog.services - 1
+        _eventually(
+            lambda: set(self.over_dns(last)) == self.catalog.addresses(last),
+            f"{self.name} to serve the loaded services",
+        )
+
+
+def _eventually(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
     """Waits until `condition` is true and does not fail. Raises InvalidRunError on timeout."""
     deadline = time.monotonic() + timeout_s
     reason = ""
@@ -96,18 +108,6 @@ def eventually(condition: Callable[[], object], what: str, timeout_s: float = 60
             reason = f": {error}"
         time.sleep(0.05)
     raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
-
-
-def _loaded(*contenders: Contender) -> Sequence[Contender]:
-    """Loads the catalog that the contenders share, and waits until DNS serves its last service."""
-    first = contenders[0]
-    first.catalog.load(first.write_port)
-    last = first.catalog.services - 1
-    eventually(
-        lambda: all(set(one.over_dns(last)) == one.catalog.addresses(last) for one in contenders),
-        f"{first.name} to serve the loaded services",
-    )
-    return contenders
 
 
 @contextlib.contextmanager
@@ -144,8 +144,8 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
         side.disconnect()
         leader = ports[side.leader.name][0]
         http, dns_port = ports[side.followers()[0].name]
-        eventually(lambda: call(leader, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
-        yield _loaded(Contender(build, Catalog(services), side.pids(), leader, dns_port, http))
+        _eventually(lambda: call(leader, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
+        yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http)]
 
 
 @contextlib.contextmanager
@@ -186,7 +186,7 @@ def consul(directory: Path, services: int) -> Iterator[Sequence[Contender]]:
             command = [CONSUL.path(), "agent", "-config-file=consul.json"]
             pids.append(stack.enter_context(_process(command, home)))
         path = "/v1/health/service/consul?passing"
-        eventually(
+        _eventually(
             lambda: all(len(call(own["http"], "GET", path)[0]) == 3 for own in ports),
             "three healthy Consul servers",
         )
@@ -194,7 +194,7 @@ def consul(directory: Path, services: int) -> Iterator[Sequence[Contender]]:
         leader = next(own for own in ports if address.endswith(f":{own['server']}"))
         follower = next(own for own in ports if own is not leader)
         catalog, cached = Catalog(services), ports[-1]
-        yield _loaded(
+        yield (
             Contender("consul", catalog, pids, leader["http"], follower["dns"], follower["http"]),
             Contender(
                 "consul-cached", catalog, pids, leader["http"], cached["dns"], cached["http"],
@@ -216,6 +216,4 @@ def coredns(directory: Path, services: int, etcd: Kind) -> Iterator[Sequence[Con
         (home / "Corefile").write_text(_COREFILE.format(port=port, etcd=leader))
         with _process([COREDNS.path(), "-conf", "Corefile"], home) as pid:
             pids = [pid, *pids_of(cluster)]
-            yield _loaded(
-                Contender("coredns", EtcdCatalog(services), pids, leader, port, fresh=False)
-            )
+            yield [Contender("coredns", EtcdCatalog(services), pids, leader, port, fresh=False)]

@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.comparison.processes import InvalidRunError, cpu_s
 from benchmarks.comparison.results import Run
 from benchmarks.discovery.background import checked
-from benchmarks.discovery.catalog import INSTANCES, NODES, call, name_of
+from benchmarks.discovery.catalog import INSTANCES, call, name_of
 from benchmarks.discovery.contenders import Contender
 from benchmarks.discovery.tools import Summary, dnsperf, wrk
 
@@ -58,7 +58,7 @@ def dns_lookups(contender: Contender, scratch: Path, seconds: int, *, churn: boo
 def registrations(contender: Contender, scratch: Path, seconds: int) -> Run:
     """Registers new instances, each with a check, on the existing nodes. Then counts them."""
     prefix = f"new-{uuid.uuid4().hex[:6]}"
-    names = [f"{prefix}-{number}" for number in range(NODES)]
+    names = [f"{prefix}-{number}" for number in range(contender.catalog.services)]
     bodies = scratch / "bodies"
     with bodies.open("w") as file:
         for number, name in enumerate(names):

@@ -19,12 +19,14 @@ class ConnectionSettings:
     """The path of the CA certificate that signed the server's, or empty for plaintext."""
     token: str = ""
     """The token to send with each call, or empty for none."""
+    identity: tuple[str, str] | None = None
+    """The paths of a client certificate and its key."""
 
     def connect(self, port: int) -> socket.socket | TlsSocket:
         """Opens a connection with a 10-second timeout."""
         sock = socket.create_connection(("127.0.0.1", port), timeout=10)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return TlsSocket(sock, self.authority) if self.authority else sock
+        return TlsSocket(sock, self) if self.authority else sock
 
 
 PLAINTEXT = ConnectionSettings()
@@ -36,8 +38,10 @@ class TlsSocket:
     `recv` drains OpenSSL's buffer, because polling would not report data left in it.
     """
 
-    def __init__(self, sock: socket.socket, authority: str) -> None:
-        context = web_context(authority)
+    def __init__(self, sock: socket.socket, settings: ConnectionSettings) -> None:
+        context = web_context(settings.authority)
+        if settings.identity is not None:
+            context.load_cert_chain(*settings.identity)
         context.set_alpn_protocols(["h2"])
         self._tls = context.wrap_socket(sock, server_hostname="127.0.0.1")
         self.fileno = self._tls.fileno

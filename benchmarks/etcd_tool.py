@@ -1,0 +1,213 @@
+"""Compares three kvstore members with three etcd members, using etcd's own `benchmark` tool.
+
+docs/reference/performance.md explains how to build the tool. A full run takes about six minutes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.comparison.processes import InvalidRunError, Program, cpu_s, run_tool
+from benchmarks.comparison.results import Result, Run
+from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.generator.caller import CallError
+from benchmarks.security import Security
+from benchmarks.sides import FLAGS, Kind, Side, StoreError, kinds, version_of
+from kvstore.pb import rpc_pb2
+from tests.support.servers import Cluster, make_cluster
+
+__all__ = ("BENCHMARK", "ROWS", "module_version", "parse_report")
+
+BENCHMARK = Program(
+    "benchmark", "KVSTORE_ETCD_BENCHMARK", "build it as docs/reference/performance.md describes"
+)
+
+_FLAGS = (*FLAGS, "--bcrypt-cost=4")
+"""The tool logs in before it starts its clock. A cheap hash keeps that out of the CPU time too."""
+_KEY = "bench/key"
+_VALUE_BYTES = 256
+_WRITES = ("--key-size=8", f"--val-size={_VALUE_BYTES}", "--key-space-size=10000")
+_PUT = ("put", *_WRITES, "--sequential-keys")
+_TXN = ("txn-put", *_WRITES)
+_RANGE = ("range", _KEY)
+_KEEP_ALIVE = ("lease-keepalive",)
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    name: str
+    operation: str
+    arguments: tuple[str, ...]
+    clients: int
+    connections: int
+    secure: bool = False
+    """Whether it uses TLS and authentication, and all members rather than the leader."""
+
+    @property
+    def title(self) -> str:
+        clients = "1 client" if self.clients == 1 else f"{self.clients:,} clients"
+        return f"{self.operation}, {clients}{', TLS and authentication' if self.secure else ''}"
+
+
+ROWS = (
+    Row("put-1", "Puts", _PUT, 1, 1),
+    Row("put", "Puts", _PUT, 128, 16),
+    Row("put-1000", "Puts", _PUT, 1000, 100),
+    Row("range", "Linearizable reads", _RANGE, 128, 16),
+    Row("serializable", "Serializable reads", (*_RANGE, "--consistency=s"), 128, 16),
+    Row("txn", "Transactions", _TXN, 128, 16),
+    Row("keepalive", "Keep-alives", _KEEP_ALIVE, 64, 8),
+    Row("secure-put-1", "Puts", _PUT, 1, 1, secure=True),
+    Row("secure-put", "Puts", _PUT, 128, 16, secure=True),
+    Row("secure-range", "Linearizable reads", _RANGE, 128, 16, secure=True),
+    Row("secure-txn", "Transactions", _TXN, 128, 16, secure=True),
+    Row("secure-keepalive", "Keep-alives", _KEEP_ALIVE, 64, 8, secure=True),
+)
+
+
+def parse_report(output: str, total: int) -> tuple[float, float]:
+    """Returns the rate and the p99 in ms. Raises InvalidRunError unless all requests succeeded.
+
+    The tool exits with status 0 even if every request failed.
+    """
+    report, _, errors = output.partition("Error distribution:")
+    if errors:
+        raise InvalidRunError(f"benchmark reported errors: {' '.join(errors.split())[:500]}")
+    rate = re.search(r"Requests/sec:\s+(\S+)", report)
+    p99 = re.search(r"\s99% in (\S+) secs", report)
+    if rate is None or p99 is None:
+        raise InvalidRunError(f"benchmark printed no rate or no p99: {output[-500:]!r}")
+    count = sum(map(int, re.findall(r" \[(\d+)\]\s+\|", report)))
+    if count != total:
+        raise InvalidRunError(f"benchmark's histogram has {count} of {total} requests")
+    return float(rate[1]), 1000 * float(p99[1])
+
+
+def module_version(binary: bytes) -> str:
+    """Returns the version in the tool's Go build information, since it has no --version flag."""
+    found = re.search(rb"\n(?:mod|dep)\tgo\.etcd\.io/etcd/v3\tv([\d.]+)\t", binary)
+    return found[1].decode() if found else "(unknown version)"
+
+
+class _Runner:
+    """Runs one row against one cluster."""
+
+    def __init__(self, row: Row, side: Side, seconds: int) -> None:
+        self._row, self._side, self._seconds = row, side, seconds
+        self._rate = 0.0
+
+    def __call__(self) -> Run:
+        """Measures one run. The tool takes a number of requests, so the last rate determines it."""
+        warm_up = 200 if self._row.clients == 1 else 4000
+        try:
+            if not self._rate:
+                self._side.settle()
+                self._rate = self._run(warm_up).value
+            run = self._run(max(warm_up, int(self._rate * self._seconds)))
+        except (CallError, StoreError) as error:
+            raise InvalidRunError(str(error)) from None
+        finally:
+            self._side.disconnect()
+        self._rate = run.value
+        return run
+
+    def _run(self, total: int) -> Run:
+        row, side = self._row, self._side
+        command = [
+            BENCHMARK.path(), *row.arguments, f"--total={total}", f"--clients={row.clients}",
+            f"--conns={row.connections}", "--precise", "--dial-timeout=10s",
+        ]  # fmt: skip
+        security = side.protection
+        if security is None or security.identity is None:
+            command.append(f"--endpoints={side.leader.endpoint}")
+        else:
+            endpoints = ",".join(f"https://{each.endpoint}" for each in side.cluster.servers)
+            command += [
+                f"--endpoints={endpoints}",
+                f"--cacert={security.authority}",
+                f"--cert={security.identity[0]}",
+                f"--key={security.identity[1]}",
+            ]
+            # With --user, the tool logs in before every keep-alive, and so would measure logins.
+            # Without it, the certificate identifies the user.
+            if row.arguments != _KEEP_ALIVE:
+                command.append(f"--user={security.credentials}")
+        revision, before = side.revision(), cpu_s(side.pids())
+        output = run_tool(command, 60 + 10 * self._seconds)
+        used_s = cpu_s(side.pids()) - before
+        rate, p99_ms = parse_report(output, total)
+        written, expected = side.revision() - revision, total * (row.arguments in (_PUT, _TXN))
+        if written != expected:
+            raise InvalidRunError(f"the revision advanced by {written}, expected {expected}")
+        return Run(rate, 1e6 * used_s / total, p99_ms)
+
+
+@contextlib.contextmanager
+def _running(name: str, cluster: Cluster, security: Security | None) -> Iterator[Side]:
+    if security is not None:
+        security.prepare(cluster)
+    with cluster:
+        side = Side(Kind(name, ()), cluster)
+        side.protect(security)
+        side.settle()
+        put = rpc_pb2.PutRequest(key=_KEY.encode(), value=bytes(_VALUE_BYTES))
+        side.call(side.leader, "/etcdserverpb.KV/Put", put.SerializeToString())
+        side.disconnect()
+        yield side
+
+
+def _measure(session: Session, rows: Sequence[Row], etcd: Kind | None) -> None:
+    """Starts new clusters, and measures rows that have the same security settings."""
+    with session.scratch() as scratch, contextlib.ExitStack() as stack:
+        security = None
+        if rows[0].secure:
+            # The user is not root, so permissions are checked. The tool's keys are binary.
+            security = Security(
+                scratch,
+                tls=True,
+                users=True,
+                client_certificates=True,
+                allowed=[(b"\0", b"\xff\xff")],
+            )
+        clusters = {build: session.members(build, scratch, _FLAGS) for build in session.builds}
+        if etcd is not None:
+            clusters["etcd"] = make_cluster(scratch / "etcd", size=3, argv=etcd.argv, extra=_FLAGS)
+        sides = {
+            name: stack.enter_context(_running(name, cluster, security))
+            for name, cluster in clusters.items()
+        }
+        for build in session.builds:
+            print(f"{build}: the leader is process {sides[build].pids()[0]}", flush=True)
+        pids = [pid for side in sides.values() for pid in side.pids()]
+        for row in rows:
+            runners = {name: _Runner(row, side, session.seconds) for name, side in sides.items()}
+            session.measure(Result(row.name, row.title, BENCHMARK.name), runners, pids)
+
+
+def run(session: Session) -> None:
+    tool = BENCHMARK.find()
+    if tool is None:
+        print(f"skipping the comparison with etcd: {BENCHMARK.missing()}")
+        return
+    session.document.versions[BENCHMARK.name] = module_version(Path(tool).read_bytes())
+    etcd = None
+    if not session.alone:
+        try:
+            _, etcd = kinds()
+        except StoreError as error:
+            print(f"skipping the comparison with etcd: {error}")
+            return
+        session.document.versions["etcd"] = ".".join(map(str, version_of(etcd.version())))
+    for secure in (False, True):
+        if rows := [row for row in ROWS if row.name in session.rows and row.secure == secure]:
+            _measure(session, rows, etcd)
+
+
+if __name__ == "__main__":
+    _parser = parser_of("etcd_tool", __doc__, [row.name for row in ROWS], seconds=2)
+    sys.exit(main("etcd_tool", _parser.parse_args(), run))
