@@ -70,8 +70,8 @@ fix: setup-dev ## Reformat the code and apply automatic lint fixes
 	$(PY) -m ruff check --fix setup.py scripts raft kvstore tests protos benchmarks
 	$(PY) -m ruff format setup.py scripts raft kvstore tests protos benchmarks
 
-bench: compiled ## Benchmark against etcd (10 minutes); for a subset: make bench BENCH="--only put --nodes 3"
-	$(PY) -m benchmarks $(BENCH)
+bench: compiled ## Compare with Consul, CoreDNS and etcd (25 minutes); for chosen etcd loads: make bench BENCH="--only put --nodes 3"
+	$(PY) -m $(if $(BENCH),benchmarks $(BENCH),benchmarks.comparison)
 
 docs: setup ## Build the documentation site in build/site; fail on any warning
 	@scripts/docs

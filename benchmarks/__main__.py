@@ -1,7 +1,7 @@
 """Compares kvstore with the newest local etcd, in alternating runs under the same load.
 
-Without options, this produces the table in docs/reference/performance.md for both builds, which
-takes about ten minutes.
+Without options, this produces the load generator's table in docs/reference/performance.md for both
+builds, which takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -165,8 +165,11 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
 
 
 def _command(arguments: list[str]) -> str:
-    """Returns the command that reproduces this run."""
-    return f'make bench BENCH="{shlex.join(arguments)}"' if arguments else "make bench"
+    """Returns the command that reproduces this run, without the path of its result file."""
+    if "--json" in arguments:
+        at = arguments.index("--json")
+        arguments = arguments[:at] + arguments[at + 2 :]
+    return shlex.join(["python", "-m", "benchmarks", *arguments])
 
 
 if __name__ == "__main__":

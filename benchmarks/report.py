@@ -1,10 +1,11 @@
 """Formats benchmark results for the terminal, as Markdown, or into the documentation.
 
-    python -m benchmarks.report benchmarks/results/….json               # prints the Markdown
-    python -m benchmarks.report benchmarks/results/….json … --docs docs/reference/performance.md
+    python -m benchmarks.report FILE…               # prints the Markdown
+    python -m benchmarks.report FILE… --docs docs/reference/performance.md --readme README.md
 
-With --docs, the text between the markers in that file is replaced and the plots are written to its
-directory. Each run gets its own table, with the command that produced it.
+The files are results of `benchmarks.discovery`, `benchmarks.etcd_tool` or the load generator. A row
+in a later file replaces the same row in an earlier one. In a page, each table replaces the text
+between its markers, and tables for which no file was given are left alone.
 """
 
 from __future__ import annotations
@@ -12,22 +13,21 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.plots import ratio_plot, scaling_plot
-from benchmarks.rows import WITHOUT_CONCURRENCY, Row, target_of
+from benchmarks.comparison.results import Document
+from benchmarks.comparison.tables import describe_host, headline, peer_tables, table, wrapped
+from benchmarks.rows import Row, target_of
 from benchmarks.running import Result
 from benchmarks.stats import Interval, median_interval, ratios
+from tests.support.builds import BUILDS
 
-__all__ = ("HEAD", "line", "main", "markdown", "ratio_of", "unit_of", "write_docs")
+__all__ = ("HEAD", "line", "main", "markdown", "ratio_of", "unit_of", "write_blocks")
 
 OURS, THEIRS = "kvstore", "etcd"
-BUILDS = {"compiled": "Compiled build", "source": "Pure Python build"}
-BEGIN, END = "<!-- results: begin -->", "<!-- results: end -->"
 HEAD = (
     f"{'load':44} {'kvstore':>12} {'etcd':>12}   ratio (interval)      "
     f"{'p99 ms':>15} {'CPU s/1000':>15}  target"
@@ -110,133 +110,73 @@ def line(result: Result, build: str = "compiled") -> str:
 
 
 def markdown(documents: Sequence[dict[str, Any]]) -> str:
-    """Returns a table per run, preceded by a description of the host whenever that changes."""
-    parts: list[str] = []
-    before = None
+    """Returns the load generator's results as one table, with the builds side by side."""
+    rows: dict[Row, dict[str, Result]] = {}
+    captions = []
     for document in documents:
-        where = _describe_host(document)
-        if where != before:
-            parts.append(where)
-        before = where
-        parts.append(_table(document))
-    return "\n".join(parts)
-
-
-def _describe_host(document: dict[str, Any]) -> str:
-    """Describes the host and the software versions."""
-    machine = document["machine"]
-    packages = ", ".join(f"{name} {version}" for name, version in machine["packages"].items())
-    kernel = ".".join(machine["kernel"].split(".")[:2])
-    return _wrapped(
-        f"{machine['date'][:10]}, commit {machine['commit']}; {machine['cores']} cores "
-        f"({machine['cpu']}), {machine['memory_gb']} GB, Linux {kernel}. "
-        f"{machine['versions'][THEIRS]}; Python {machine['python']}, {packages}.\n"
-    )
-
-
-def _wrapped(text: str) -> str:
-    """Wraps a paragraph to the line length of the documentation."""
-    lines = textwrap.wrap(text, 120, break_long_words=False, break_on_hyphens=False)
-    return "\n".join((*lines, ""))
-
-
-def _table(document: dict[str, Any]) -> str:
-    results = [Result.from_json(each) for each in document["results"]]
-    machine, plan = document["machine"], document["plan"]
-    ratios = [ratio for each in results if (ratio := ratio_of(each))]
-    coverage = [each.coverage for each in ratios if each.count >= max(2, plan["pairs"])]
-    how = [f"medians of {plan['pairs']} paired runs"] if plan["pairs"] > 1 else ["one pair of runs"]
-    if any(each.row.load not in WITHOUT_CONCURRENCY for each in results):
-        how.append(f"{plan['seconds']:g} s each after a warm-up of {plan['warmup_s']:g} s")
-    if coverage:
-        how.append(f"intervals contain the median ratio with {min(coverage):.0%} confidence")
-    how.append(
-        f"fdatasync of 4 KiB takes {machine['fdatasync_ms']} ms, initial load average "
-        f"{machine['load_before']:.1f}"
-    )
-    if document["ceilings"]:
-        how.append(
-            "generator limit against a no-op server: "
-            + ", ".join(
-                f"{rate:,.0f}/s with {inflight} in flight"
-                for inflight, rate in document["ceilings"].items()
+        machine, plan = document["machine"], document["plan"]
+        for result in map(Result.from_json, document["results"]):
+            rows.setdefault(result.row, {})[machine.get("build", "source")] = result
+        captions.append(
+            wrapped(
+                f"`{plan['command']}` on {describe_host(machine)}; "
+                f"{machine['versions'][THEIRS].replace(' Version:', '')}. "
+                f"Pairs of {plan['seconds']:g} s runs: {plan['pairs']}."
             )
         )
-    out = [
-        _wrapped(
-            f"**{BUILDS[machine.get('build', 'source')]}.** `{plan['command']}`: {'; '.join(how)}."
-        ),
-        (
-            "| load | kvstore | etcd | ratio (interval) | p99 ms | CPU s per 1,000, all members | "
-            "target: must, goal |"
-        ),
-        "|---|--:|--:|--:|--:|--:|---|",
-    ]
-    build = machine.get("build", "source")
-    out += ["| " + " | ".join(_cells(each, build)) + " |" for each in results]
-    void = [f"* {each.row.name}: {why}" for each in results for why in dict.fromkeys(each.void)]
-    if void:
-        out += ["", "Invalid runs that were repeated:", "", *void]
-    return "\n".join(out) + "\n"
+    head = ("Workload", "etcd", "Compiled", "Pure Python")
+    body = [_row(row, results) for row, results in rows.items()]
+    return "\n".join((table(head, body), *dict.fromkeys(captions)))
 
 
-def write_docs(documents: Sequence[dict[str, Any]], page: Path) -> None:
-    """Replaces the text between the page's markers, and writes the plots to its directory."""
-    before, begin, rest = page.read_text().partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise SystemExit(f"{page}: the markers {BEGIN} and {END} are missing")
-    results = _plotted_results(documents)
-    plots = {
-        "ratios": ratio_plot([(r.row.name, ratio) for r in results if (ratio := _faster(r))]),
-        "scaling": scaling_plot(
-            [
-                (r.row.load, r.row.nodes, r.row.inflight, side, median(r.values(side)))
-                for r in results
-                if r.row.load in {"put", "range"} and r.pairs
-                if (r.row.value_bytes, r.row.keys) == (100, 1000)
-                for side in (OURS, THEIRS)
-            ]
-        ),
-    }
-    images = []
-    for name, drawing in plots.items():
-        path = page.with_name(f"{page.stem}-{name}.svg")
-        path.write_text(drawing)
-        images.append(f"![{name}]({path.name})\n")
-    text = "\n".join((BEGIN, markdown(documents), *images, END))
-    page.write_text(before + text + after)
+def _row(row: Row, results: dict[str, Result]) -> list[str]:
+    """Returns etcd's value and each build's ratio, or its own value if there is no ratio."""
+    cells = {build: _cells(result, build) for build, result in results.items()}
+    theirs = next(iter(cells.values()))[2]
+    ours = [cells[build][3] or cells[build][1] if build in cells else "" for build in BUILDS]
+    return [row.name, theirs, *ours]
 
 
-def _plotted_results(documents: Sequence[dict[str, Any]]) -> list[Result]:
-    """Returns the results to plot: the first one of each row."""
-    results: dict[Row, Result] = {}
-    for document in documents:
-        for each in map(Result.from_json, document["results"]):
-            results.setdefault(each.row, each)
-    return list(results.values())
+def write_blocks(blocks: Mapping[str, str], page: Path) -> None:
+    """Replaces the text between each block's markers. If one is missing, nothing is written."""
+    text = page.read_text()
+    for name, block in blocks.items():
+        begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
+        before, _, rest = text.partition(begin)
+        _, found, after = rest.partition(end)
+        if not found:
+            raise SystemExit(f"{page}: the markers {begin} and {end} are missing")
+        text = f"{before}{begin}\n\n{block}\n{end}{after}"
+    page.write_text(text)
 
 
-def _faster(result: Result) -> Interval | None:
-    """Returns the ratio, inverted if lower is better, so that above 1 always favors kvstore."""
-    ratio = ratio_of(result)
-    if ratio is None or unit_of(result.row.load) == "/s" or result.row.load == "put-keys":
-        return ratio
-    return Interval(1 / ratio.median, 1 / ratio.high, 1 / ratio.low, ratio.coverage, ratio.count)
-
-
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument(
-        "--docs", type=Path, help="documentation page in which to replace the marked section"
-    )
-    options = parser.parse_args()
-    documents = [json.loads(path.read_text()) for path in options.results]
+    parser.add_argument("--docs", type=Path, help="page in which to replace the marked tables")
+    parser.add_argument("--readme", type=Path, help="page in which to replace the headline table")
+    options = parser.parse_args(arguments)
+    comparisons, generated = [], []
+    for path in options.results:
+        try:
+            fields = json.loads(path.read_bytes())
+            if "plan" in fields:
+                generated.append(fields)
+            else:
+                comparisons.append(Document.from_json(fields))
+        except (OSError, KeyError, TypeError, ValueError) as error:
+            raise SystemExit(f"{path} is not a benchmark's result file: {error!r}") from None
+    blocks = peer_tables(comparisons)
+    if generated:
+        blocks["results"] = markdown(generated)
+    if not blocks:
+        raise SystemExit("the files have no results of a peer; measure again without --alone")
     if options.docs:
-        write_docs(documents, options.docs)
-    else:
-        sys.stdout.write(markdown(documents))
+        write_blocks(blocks, options.docs)
+    if options.readme and (summary := headline(comparisons)):
+        write_blocks({"headline": summary}, options.readme)
+    if not (options.docs or options.readme):
+        sys.stdout.write("\n".join(blocks.values()))
 
 
 if __name__ == "__main__":

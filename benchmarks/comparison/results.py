@@ -60,7 +60,7 @@ class Document:
     versions: dict[str, str]
     """The version of each peer and tool."""
     pairs: int
-    seconds: float
+    seconds: int
     results: list[Result] = field(default_factory=list)
 
     def write(self, path: Path) -> None:
@@ -68,18 +68,10 @@ class Document:
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
     @classmethod
-    def read(cls, path: Path) -> Document:
-        """Reads a result file. Raises ValueError if it is something else, and OSError."""
-        try:
-            fields = json.loads(path.read_text())
-            results = [Result(**each) for each in fields["results"]]
-            for result, each in zip(results, fields["results"], strict=True):
-                result.rounds = [
-                    {name: Run(**run) for name, run in runs.items()} for runs in each["rounds"]
-                ]
-            return cls(**{**fields, "results": results})
-        except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(
-                f"{path} is not a result file of benchmarks.discovery or benchmarks.etcd_tool: "
-                f"{error!r}"
-            ) from None
+    def from_json(cls, fields: dict[str, Any]) -> Document:
+        results = [Result(**each) for each in fields["results"]]
+        for result, each in zip(results, fields["results"], strict=True):
+            result.rounds = [
+                {name: Run(**run) for name, run in runs.items()} for runs in each["rounds"]
+            ]
+        return cls(**{**fields, "results": results})

@@ -41,7 +41,7 @@ class Session:
         self.options = options
         self.rows: list[str] = options.only
         self.builds: list[str] = [build for build in BUILDS if build in options.build]
-        self.seconds: float = options.seconds
+        self.seconds: int = options.seconds
         self.alone: bool = options.alone
         self.complete = True
         """Whether every contender has a valid run in every row that was measured."""

@@ -13,7 +13,7 @@ from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.discovery.catalog import INSTANCES, name_of
 from benchmarks.discovery.contenders import Contender
 
-__all__ = ("CHANGES_PER_S", "Lookup", "checked")
+__all__ = ("CHANGES_PER_S", "Lookup", "check_lookup", "checked")
 
 CHANGES_PER_S = 50
 _SAMPLE_INTERVAL_S = 0.2
@@ -54,7 +54,8 @@ class _Churn:
         return [service for at, service in self._acknowledged[:] if at < limit][-1:]
 
 
-def _check(contender: Contender, lookup: Lookup, service: int) -> None:
+def check_lookup(contender: Contender, lookup: Lookup, service: int) -> None:
+    """Raises InvalidRunError unless the lookup returns the service's current addresses."""
     found, expected = lookup(service), contender.catalog.addresses(service)
     # An expiring cache may still have the previous address of the instance that moves.
     allowed = 0 if contender.fresh else 1
@@ -77,7 +78,7 @@ def checked(contender: Contender, lookups: Sequence[Lookup], *, churn: bool) -> 
                 (catalog.changes + ahead) % catalog.services,
                 *changes.latest_visible(),
             ]:
-                _check(contender, random.choice(lookups), service)
+                check_lookup(contender, random.choice(lookups), service)
 
     with ThreadPoolExecutor(2) as pool:
         tasks = [pool.submit(sample), *([pool.submit(changes.run, stop)] if churn else [])]

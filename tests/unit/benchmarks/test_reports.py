@@ -1,9 +1,9 @@
-"""Tests for benchmark rows, targets, tables and plots."""
+"""Tests for benchmark rows, targets and tables."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 
@@ -25,12 +25,13 @@ def result(row: Row, ours: float, theirs: float) -> Result:
     return Result(row, pairs)
 
 
-def document(results: list[Result]) -> dict[str, object]:
+def document(results: list[Result], build: str = "source") -> dict[str, object]:
     return {
         "machine": {
             "date": "2026-01-01T00:00:00", "commit": "abc", "cores": 2, "cpu": "some",
             "memory_gb": 4, "kernel": "6.1", "fdatasync_ms": 0.2, "load_before": 0.1,
             "versions": {"etcd": "etcd Version: 3.4"}, "python": "3.11", "packages": {"lmdb": "1"},
+            "build": build,
         },
         "plan": {
             "command": "make bench", "pairs": 3, "seconds": 3.0,
@@ -72,6 +73,7 @@ def test_newest_etcd_is_selected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("os.get_exec_path", lambda: places)
     monkeypatch.setattr("benchmarks.sides.ROOT", tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("KVSTORE_ETCD", raising=False)
     assert version_of(kinds()[1].version()) >= (3, 10, 0)
     monkeypatch.setenv("KVSTORE_ETCD", str(tmp_path / "3.4.23/etcd"))
     assert version_of(kinds()[1].version()) == (3, 4, 23)
@@ -141,13 +143,10 @@ def test_one_lost_lease_misses_the_target(lost: int, verdict: str) -> None:
     assert text.endswith(f"{verdict} (≤ 0, 0) for kvstore alone")
 
 
-def test_plots_and_tables_accept_rows_without_a_ratio(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(f"{report.BEGIN}\n{report.END}\n")
+def test_table_accepts_rows_without_a_ratio() -> None:
     alone = Row("snapshot-own-p99", 1, value_bytes=1024, keys=1_000_000)
-    results = [result(Row("put"), 2, 1), Result(alone, [{"kvstore": {"value": 2.0}}])]
-    report.write_docs([document(results)], page)
-    assert "| snapshot-own-p99, 1 node, 1,024 B, 1,000,000 keys | 2 × |" in page.read_text()
+    text = report.markdown([document([Result(alone, [{"kvstore": {"value": 2.0}}])])])
+    assert "| snapshot-own-p99, 1 node, 1,024 B, 1,000,000 keys |  |  | 2 × |" in text
 
 
 def test_invalid_row_shows_the_reason() -> None:
@@ -155,41 +154,27 @@ def test_invalid_row_shows_the_reason() -> None:
     assert "void: etcd: 3 × grpc-status 14" in text
 
 
-def test_write_docs_preserves_text_outside_the_markers(tmp_path: Path) -> None:
+def test_builds_share_one_table_between_the_markers(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{report.BEGIN}\nstale\n{report.END}\nafter\n")
-    rows = [Row("put", 3, 1), Row("put", 3, 128), Row("failover")]
-    report.write_docs([document([result(row, 2, 1) for row in rows])], page)
+    page.write_text("before\n<!-- results: begin -->\nstale\n<!-- results: end -->\nafter\n")
+    for build, ours in (("compiled", 300), ("source", 150)):
+        fields = document([result(Row("put"), ours, 100)], build)
+        (tmp_path / build).write_text(json.dumps(fields))
+    report.main([str(tmp_path / "compiled"), str(tmp_path / "source"), "--docs", str(page)])
     text = page.read_text()
     assert text.startswith("before\n")
     assert text.endswith("after\n")
     assert "stale" not in text
-    assert "| put, 3 nodes, 128 in flight |" in text
-    for name in ("ratios", "scaling"):
-        drawing = (tmp_path / f"page-{name}.svg").read_text()
-        assert ElementTree.fromstring(drawing).tag.endswith("svg")
-        assert f"(page-{name}.svg)" in text
+    assert "128 in flight | 200 /s | 3.00 (3.00 to 3.00) | 1.50 (1.50 to 1.50) |" in text
+    assert text.count("`make bench` on 2026-01-01, commit abc") == 1
 
 
-def test_each_run_gets_a_table_with_its_command(tmp_path: Path) -> None:
+def test_page_with_a_missing_marker_is_not_modified(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text(f"{report.BEGIN}\n{report.END}\n")
-    first = document([result(Row("put"), 2, 1)])
-    second = document([result(Row("failover"), 3, 1)])
-    second["plan"] = {**second["plan"], "command": "make bench again", "pairs": 1}  # type: ignore[dict-item]
-    other = document([result(Row("put"), 7, 1)])
-    report.write_docs([first, second, other], page)
-    text = page.read_text()
-    assert text.index("`make bench`: ") < text.index("`make bench again`: one pair")
-    assert (tmp_path / "page-ratios.svg").read_text().count("put, 3 nodes") == 1
-
-
-def test_page_without_markers_is_not_modified(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("mine")
-    with pytest.raises(SystemExit, match="markers"):
-        report.write_docs([document([result(Row("put"), 2, 1)])], page)
-    assert page.read_text() == "mine"
+    page.write_text(text := "<!-- one: begin --><!-- one: end --><!-- two: begin -->mine")
+    with pytest.raises(SystemExit, match="two: end --> are missing"):
+        report.write_blocks({"one": "new", "two": "new"}, page)
+    assert page.read_text() == text
 
 
 def test_result_round_trips_through_json() -> None:
