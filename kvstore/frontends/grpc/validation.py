@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
 from google.protobuf.message import DecodeError, Message
@@ -182,38 +182,47 @@ def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> b
     Returns False, without checking anything, if the transaction has more operations or a nested
     one.
     """
+    # Each access to a nested message allocates a wrapper, and iterating over a repeated field ends
+    # with an exception. This function avoids both where it can.
     cost_bytes = 0
-    ops: list[tuple[rpc_pb2.RequestOp, str | None]] = []
+    ops: list[tuple[str | None, Any]] = []
     for branch in (request.success, request.failure):
-        if len(branch) > 1:
+        count = len(branch)
+        if count > 1:
             return False
-        for op in branch:
+        if count:
+            op = branch[0]
             which = op.WhichOneof("request")
             if which == "request_txn":
                 return False
+            body: Any = getattr(op, which) if which else None
             if which == "request_put":
-                cost_bytes = max(cost_bytes, put_cost(op.request_put))
-            ops.append((op, which))
+                cost = put_cost(body)
+                if cost > cost_bytes:
+                    cost_bytes = cost
+            ops.append((which, body))
     check_quota(node, cost_bytes)
     compares = request.compare
-    if max(len(compares), 1 if ops else 0) > max_ops:
+    count = len(compares)
+    if count > max_ops or (ops and max_ops < 1):
         raise TOO_MANY_OPS
-    for compare in compares:
-        if not compare.key:
-            raise EMPTY_KEY
-    for op, which in ops:
-        _check_op(op, which)
+    if count:
+        for compare in compares[:]:
+            if not compare.key:
+                raise EMPTY_KEY
+    for which, body in ops:
+        _check_op(which, body)
     return True
 
 
-def _check_op(op: rpc_pb2.RequestOp, which: str | None) -> None:
-    """Validates a non-transaction operation. `which` is the name of its `oneof` field."""
+def _check_op(which: str | None, body: Any) -> None:
+    """Validates a non-transaction operation, given the name and value of its `oneof` field."""
     if which == "request_put":
-        check_put(op.request_put)
+        check_put(body)
     elif which == "request_range":
-        check_range(op.request_range)
+        check_range(body)
     elif which == "request_delete_range":
-        check_delete(op.request_delete_range)
+        check_delete(body)
     else:
         raise KEY_NOT_FOUND
 
@@ -248,7 +257,7 @@ def _check_ops(
             if which == "request_txn":
                 yield from _check_ops(op.request_txn, budget - used, level + 1, counter)
             else:
-                _check_op(op, which)
+                _check_op(which, getattr(op, which) if which else None)
 
 
 class _IntervalSet:
@@ -356,9 +365,14 @@ def _merged(one: set[bytes], other: set[bytes]) -> set[bytes]:
 def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
     """Returns whether both branches contain only ranges. A nested transaction is always treated as
     a write."""
-    return all(
-        op.HasField("request_range") for ops in (request.success, request.failure) for op in ops
-    )
+    return _only_ranges(request.success) and _only_ranges(request.failure)
+
+
+def _only_ranges(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
+    for op in ops:  # noqa: SIM110 (a generator costs more than the check)
+        if not op.HasField("request_range"):
+            return False
+    return True
 
 
 def is_serializable(request: rpc_pb2.TxnRequest) -> bool:

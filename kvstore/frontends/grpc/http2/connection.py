@@ -37,6 +37,7 @@ _SETTINGS: Final = (
     (Setting.MAX_HEADER_LIST_SIZE, limits.HEADER_LIST_BYTES),
 )
 
+_PREFIXED: Final = frames.PADDED | frames.PRIORITY_FLAG
 
 _OVERLOADED: Final = Request(
     None, rejection=responses.trailers_only(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
@@ -282,7 +283,7 @@ class Connection(Output):
     def _headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id & 1:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"invalid client stream ID: {stream_id}")
-        if flags & (frames.PADDED | frames.PRIORITY_FLAG):
+        if flags & _PREFIXED:
             payload = frames.strip(flags, payload, priority=True)
         if flags & frames.END_HEADERS:
             self._header_block(flags, stream_id, payload)

@@ -30,9 +30,10 @@ from kvstore.frontends.grpc.http2.deadlines import Bucket, Deadlines
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.flow import MAX_WINDOW
 from kvstore.frontends.grpc.http2.inbox import Inbox
+from kvstore.frontends.grpc.http2.messages import only_message
 from kvstore.frontends.grpc.http2.output import SendState
 from kvstore.frontends.grpc.http2.requests import Request
-from kvstore.frontends.grpc.http2.responses import PREFIX_BYTES, trailers_only
+from kvstore.frontends.grpc.http2.responses import trailers_only
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.streaming import send_all
 
@@ -99,7 +100,7 @@ class _SingleRequest(Call, ABC):
         request: Request,
         timeout_s: float | None,
     ) -> None:
-        super().__init__(b"", request.metadata, connection.peer, timeout_s)
+        Call.__init__(self, b"", request.metadata, connection.peer, timeout_s)
         self._context = context
         self._connection = connection
         self._stream_id = stream_id
@@ -133,19 +134,12 @@ class _SingleRequest(Call, ABC):
         """Runs the handler on the complete request."""
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
-        length = len(payload) - PREFIX_BYTES
-        if (
-            end
-            and self._inbox is None
-            and length >= 0
-            and payload[0] == 0
-            and int.from_bytes(payload[1:5], "big") == length
-            and length <= self._context.max_message_bytes
-            and self._request.content_length in (-1, length + PREFIX_BYTES)
-        ):
-            self.payload = payload[PREFIX_BYTES:]
-            self._request_complete()
-        elif not self.finished:
+        if end and self._inbox is None and self._request.content_length in (-1, len(payload)):
+            message = only_message(payload, self._context.max_message_bytes)
+            if message is not None:
+                self._request_complete(message)
+                return
+        if not self.finished:
             self._buffer(payload, size, end)
 
     def _buffer(self, payload: bytes, size: int, end: bool) -> None:
@@ -177,8 +171,7 @@ class _SingleRequest(Call, ABC):
         elif len(inbox):
             self.fail(_TWO_MESSAGES)
         else:
-            self.payload = message
-            self._request_complete()
+            self._request_complete(message)
 
     def half_closed(self) -> None:
         if not self.finished:
@@ -213,10 +206,11 @@ class _SingleRequest(Call, ABC):
         if task is not None and not task.done() and task is not asyncio.current_task():
             task.cancel()
 
-    def _request_complete(self) -> None:
+    def _request_complete(self, message: bytes) -> None:
         """Records metrics for the complete request and runs the call."""
+        self.payload = message
         self.method.received += 1
-        self._context.table.received_bytes += len(self.payload)
+        self._context.table.received_bytes += len(message)
         self._run()
 
     def _start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

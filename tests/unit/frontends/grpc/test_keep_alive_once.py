@@ -25,7 +25,7 @@ from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
 from tests.unit.store.node.nodes import Nodes, grant, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.on_loop import on_leaping_loop
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 
@@ -103,7 +103,7 @@ async def grant_as_member(node: Node, ttl_s: int) -> int:
     return int(request.ID)
 
 
-@on_loop
+@on_leaping_loop
 async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
@@ -124,7 +124,7 @@ async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_pat
         assert counts == (5, 5, 5, 5)
 
 
-@on_loop
+@on_leaping_loop
 async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
@@ -133,7 +133,7 @@ async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path:
         assert not client.connection.streams
 
 
-@on_loop
+@on_leaping_loop
 async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> None:
     rng = random.Random(45)
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -173,7 +173,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
             assert await client.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
 
-@on_loop
+@on_leaping_loop
 async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         (leader, follower, _), token = await enable_auth(nodes)
@@ -189,7 +189,7 @@ async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) ->
         assert await until(leader.receive) == [INVALID_AUTH_TOKEN.message]
 
 
-@on_loop
+@on_leaping_loop
 async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
     tmp_path: Path,
 ) -> None:
