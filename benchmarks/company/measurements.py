@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import Final
 
 from benchmarks.company.client_pool import ClientProcesses, called_services
-from benchmarks.company.topology import HOT, Company, apply, instance, route_revision
+from benchmarks.company.topology import HOT, Company, apply, instance, narrow_change, route_revision
 from benchmarks.registry.background_load import background_calls
 from benchmarks.registry.harness import (
     BenchCluster,
@@ -175,6 +175,27 @@ async def policies(scenario: Scenario) -> None:
     _report_delays(scenario, "policies", found)
 
 
+async def narrow(scenario: Scenario) -> None:
+    """Measures the cost of policy changes that affect few clients."""
+    api = scenario.stage.apis[await scenario.stage.leader()]
+    for kind in ("PeerAuthentication", "ServiceEntry"):
+        with scenario.cost(kind, scenario.clients.count * scenario.rounds):
+            for number in range(scenario.rounds):
+                await apply(api, narrow_change(kind, number))
+                await _until_idle(scenario)
+    await check_consistency(scenario, "narrow")
+
+
+async def _until_idle(scenario: Scenario) -> None:
+    """Waits until the members use less than half a core. A rebuild may send nothing, so clients
+    cannot observe its end."""
+    while True:
+        before = sum(map(cpu_s, scenario.pids))
+        await scenario.clients.command("quiet", for_s=_PAUSE_S)
+        if sum(map(cpu_s, scenario.pids)) - before < _PAUSE_S / 2:
+            return
+
+
 async def deployment(scenario: Scenario) -> None:
     """Measures a rolling deployment of a tenth of all services, including the hot service."""
     tenth = range(max(1, scenario.company.services // 10))
@@ -275,5 +296,5 @@ async def death(scenario: Scenario) -> None:
 
 
 MEASUREMENTS: Final = {
-    each.__name__: each for each in (rest, drains, policies, deployment, envoys, death)
+    each.__name__: each for each in (rest, drains, policies, narrow, deployment, envoys, death)
 }

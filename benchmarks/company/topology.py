@@ -15,7 +15,7 @@ from kvstore.mesh.envoy.messages import duration
 from kvstore.pb import mesh_pb2
 from kvstore.pb import registry_pb2 as pb
 
-__all__ = ("HOT", "Company", "apply", "manifest", "route_revision", "instance")
+__all__ = ("HOT", "Company", "apply", "manifest", "narrow_change", "route_revision", "instance")
 
 HOT: Final = "service-0"
 """The service that all others call."""
@@ -82,6 +82,18 @@ def route_revision(number: int) -> tuple[str, bytes]:
     timeout_ms = 20_001 + 1_001 * number
     marker: bytes = duration(timeout_ms).SerializeToString()
     return routes(HOT, timeout_ms), marker
+
+
+def narrow_change(kind: str, number: int) -> str:
+    """Returns a new version of a PeerAuthentication for one service, or of a ServiceEntry for one
+    external host."""
+    if kind == "PeerAuthentication":
+        group, mode = "security", ("STRICT", "PERMISSIVE")[number % 2]
+        spec = f"{{selector: {{matchLabels: {{app: service-1}}}}, mtls: {{mode: {mode}}}}}"
+    else:
+        group, port = "networking", f"{{number: {8000 + number}, name: http, protocol: HTTP}}"
+        spec = f"{{hosts: [example.com], resolution: DNS, ports: [{port}]}}"
+    return f"apiVersion: {group}.istio.io/v1\nkind: {kind}\nmetadata: {{name: one}}\nspec: {spec}\n"
 
 
 async def apply(api: Api, text: str) -> None:

@@ -37,6 +37,7 @@ __all__ = (
     "document_of_key",
     "host_of_service",
     "identity_of",
+    "normalized_host",
     "parse_host",
 )
 
@@ -106,10 +107,15 @@ def identity_of(service: ServiceName, domain: str = DOMAIN) -> str:
     return f"spiffe://{domain}/ns/{service.namespace}/sa/{service.service}"
 
 
+def normalized_host(text: str) -> str:
+    """Returns a host name in lowercase and without a trailing dot."""
+    return text.lower().removesuffix(".")
+
+
 @lru_cache(maxsize=HOST_CACHE_SIZE)
 def parse_host(text: str, scope: Scope) -> Host:
     """Parses a host name and resolves it in a scope. Raises `ValidationError`."""
-    name = text.lower().removesuffix(".")
+    name = normalized_host(text)
     if _is_address(name):
         return Host(name)
     _check_host(name, text)

@@ -49,6 +49,7 @@ from kvstore.mesh.traffic import DestinationRule
 __all__ = (
     "JwtRules",
     "Routes",
+    "any_applies",
     "authorization_policies_of",
     "bound_to",
     "destination_rule_of",
@@ -295,6 +296,11 @@ def egress_policy_of(
     # As in Istio, a Sidecar that sets no policy inherits only from the mesh settings.
     is_closed = policies.settings.outbound_traffic_policy is OutboundMode.REGISTRY_ONLY
     return policies.settings_document if is_closed else found
+
+
+def any_applies(documents: SelectorIndex[SelectingT], namespace: str, labels: Labels) -> bool:
+    """Returns whether any of these resources takes part in the choice for a workload."""
+    return any(_levels(documents, namespace, labels))
 
 
 def _levels(

@@ -9,22 +9,28 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.common_types import TLS_MODE
+from kvstore.mesh.common_types import TLS_MODE, Labels
 from kvstore.mesh.endpoint_slices import SliceTarget
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.registry_entries import Endpoint, KubernetesService, Locality
 
-__all__ = ("as_endpoints",)
+__all__ = ("as_endpoints", "slice_labels")
+
+
+def slice_labels(service: Document[KubernetesService]) -> Labels:
+    """Returns the labels of all endpoints in a Service's slices."""
+    labels = {"app": service.name.name, **service.spec.selector}
+    labels.pop(TLS_MODE[0], None)  # it would turn mutual TLS off
+    return labels
 
 
 def as_endpoints(
     policies: Policies, service: Document[KubernetesService], targets: Iterable[SliceTarget]
 ) -> Iterator[tuple[Endpoint, int]]:
     """Yields each endpoint with its port. Under STRICT it has to present the service's identity."""
-    labels = {"app": service.name.name, **service.spec.selector}
-    labels.pop(TLS_MODE[0], None)  # it would turn mutual TLS off
+    labels = slice_labels(service)
     modes: dict[int, MutualTls] = {}
     for endpoint, port, has_identity in targets:
         if port.number not in modes:

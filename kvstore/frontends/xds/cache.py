@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Collection, Container, Generator, Iterable
+from collections.abc import Callable, Collection, Container, Generator, Iterable
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from kvstore.frontends.xds.ack_state import ABSENT
 from kvstore.mesh.envoy.names import INBOUND
 from kvstore.mesh.envoy.node_metadata import XdsClient
-from kvstore.mesh.envoy.resources import ANY_HOST, BuildResult, Reference, ResourceType
+from kvstore.mesh.envoy.resources import ANY_HOST, BuildResult, Reference, ResourceType, Workload
 from kvstore.mesh.names import covers
 from kvstore.model.names import ServiceName
 
@@ -136,6 +136,8 @@ class ResourceCache:
         resources."""
         self._by_routes: dict[str, dict[CacheEntry, None]] = {}
         self._by_rules: dict[str, dict[CacheEntry, None]] = {}
+        self._by_workload: dict[Workload, dict[CacheEntry, None]] = {}
+        self._unbuilt: dict[CacheEntry, None] = {}
         self._urgent: deque[CacheEntry] = deque()
         self._priority: deque[CacheEntry] = deque()
         """New endpoints and entries with several subscribers."""
@@ -172,6 +174,7 @@ class ResourceCache:
             item = self._items[reference, client] = CacheEntry(reference, client)
             if reference.name.startswith(INBOUND) or client.gateway:
                 self._authz_entries[item] = None
+            self._unbuilt[item] = None
             self._queue(item)
         item.subscribers[subscriber] = None
         return item
@@ -182,6 +185,7 @@ class ResourceCache:
         if not item.subscribers:
             del self._items[item.reference, item.client]
             self._authz_entries.pop(item, None)
+            self._unbuilt.pop(item, None)
             self._index(item, item.result, _UNBUILT)
 
     def dependents(self, service: ServiceName) -> Iterable[CacheEntry]:
@@ -217,6 +221,18 @@ class ResourceCache:
                 ):
                     affected |= items
         return affected
+
+    def workload_dependents(self, test: Callable[[Workload], bool]) -> dict[CacheEntry, None]:
+        """Returns the entries that depend on the PeerAuthentications of the matching workloads."""
+        affected: dict[CacheEntry, None] = {}
+        for workload, items in self._by_workload.items():
+            if test(workload):
+                affected.update(items)
+        return affected
+
+    def unbuilt(self) -> Collection[CacheEntry]:
+        """Returns the entries whose dependencies are unknown, because they were never built."""
+        return self._unbuilt
 
     # ---- changes -------------------------------------------------------------------------------
 
@@ -353,6 +369,7 @@ class ResourceCache:
         item, changed = build.item, build.changed
         before, was_built = item.result, item.is_built
         self._index(item, before, result)
+        self._unbuilt.pop(item, None)
         if (before.resource, before.refers_to) == (result.resource, result.refers_to) and was_built:
             item.result = result
         else:
@@ -376,6 +393,7 @@ class ResourceCache:
         _move(item, self._by_namespace, old.namespaces, new.namespaces)
         _move(item, self._by_routes, old.routes, new.routes)
         _move(item, self._by_rules, old.rules, new.rules)
+        _move(item, self._by_workload, old.workloads, new.workloads)
         self._by_names.pop(item, None)
         if new.names:
             self._by_names[item] = None

@@ -157,16 +157,16 @@ class XdsServer:
         if touched is None:
             self._translate()
             return
-        if touched.regrouped:
-            for item in self.cache.config_dependents(touched.regrouped, touched.regrouped):
-                for subscriber in item.subscribers:
-                    outdated = self._outdated.setdefault(subscriber, [])
-                    if outdated is not None:
-                        outdated.append(item.reference)
+        for item in touched.regrouped_entries(self.cache):
+            for subscriber in item.subscribers:
+                outdated = self._outdated.setdefault(subscriber, [])
+                if outdated is not None:
+                    outdated.append(item.reference)
+        for stream in self._streams if touched.aliases else ():
+            if stream.client and touched.changes_listeners(stream.client.node):
+                self._outdated[stream] = None
         self._translation = self._translator(policies)
-        access = touched.access
-        stale = self.cache.config_dependents(touched.routes, touched.rules, access=access)
-        self.cache.update_builder(self._translation, stale)
+        self.cache.update_builder(self._translation, touched.stale_entries(self.cache))
         self.schedule()
 
     def _translate(self) -> None:

@@ -6,15 +6,20 @@ take seconds with thousands of clients.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
+from kvstore.frontends.xds.cache import CacheEntry, ResourceCache
+from kvstore.mesh.access import AuthorizationPolicy, PeerAuthentication, RequestAuthentication
 from kvstore.mesh.endpoint_slices import EndpointSlice
+from kvstore.mesh.envoy.node_metadata import XdsClient
+from kvstore.mesh.envoy.resources import ANY_ADDRESS, Workload
 from kvstore.mesh.envoy.translation import traits_of
-from kvstore.mesh.model import AnyDocument, of_kind
-from kvstore.mesh.names import host_of_service
-from kvstore.mesh.policies import Policies
+from kvstore.mesh.model import AnyDocument, Document, of_kind
+from kvstore.mesh.names import ROOT_NAMESPACE, host_of_service, normalized_host
+from kvstore.mesh.policies import Policies, SelectorIndex
+from kvstore.mesh.precedence import any_applies
+from kvstore.mesh.registry_entries import ServiceEntry
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.traffic import DestinationRule
 from kvstore.model.names import ServiceName
@@ -29,14 +34,49 @@ class ChangeScope(NamedTuple):
     """The scope of a configuration change. Hosts may be wildcards."""
 
     routes: frozenset[str]
-    """Hosts whose VirtualServices changed."""
+    """Hosts whose VirtualServices or ServiceEntries changed."""
     rules: frozenset[str]
-    """Hosts whose DestinationRules or EndpointSlices changed."""
+    """Hosts whose DestinationRules, EndpointSlices or ServiceEntries changed."""
     regrouped: frozenset[str]
     """Hosts that gained or lost a resource, which may alter how clients share their cache
     entries."""
     access: bool
     """Whether authorization or request authentication policies changed."""
+    peer_authentications: Sequence[Document[PeerAuthentication]] = ()
+    """The old and new versions of those that changed."""
+    disables_mutual_tls: bool = False
+    """Whether any policy disables mutual TLS, before or after the change."""
+    aliases: frozenset[str] = frozenset()
+    """Addresses and two-label names that may now resolve to a different host."""
+
+    def stale_entries(self, cache: ResourceCache) -> Collection[CacheEntry]:
+        """Returns the entries that must be rebuilt."""
+        stale = cache.config_dependents(self.routes, self.rules, access=self.access)
+        if not self.peer_authentications:
+            return stale
+        changed = SelectorIndex(self.peer_authentications)
+        namespaces = {each.name.namespace for each in self.peer_authentications}
+
+        def is_affected(workload: Workload) -> bool:
+            if workload.namespace not in namespaces and ROOT_NAMESPACE not in namespaces:
+                return False
+            if workload.labels is None:
+                return self.disables_mutual_tls
+            return any_applies(changed, workload.namespace, dict(workload.labels))
+
+        return stale | cache.workload_dependents(is_affected)
+
+    def regrouped_entries(self, cache: ResourceCache) -> Collection[CacheEntry]:
+        """Returns the entries that their subscribers may no longer share in the same way."""
+        if not self.regrouped:
+            return ()
+        return [*cache.config_dependents(self.regrouped, self.regrouped), *cache.unbuilt()]
+
+    def changes_listeners(self, client: XdsClient) -> bool:
+        """Returns whether the set of a client's own listeners may have changed."""
+        if client.redirected and ANY_ADDRESS in self.rules:
+            return True
+        return any(normalized_host(each.host) in self.aliases for each in client.calls)
 
 
 def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
@@ -50,6 +90,8 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     touched: dict[type, set[str]] = {VirtualService: set(), DestinationRule: set()}
     regrouped: set[str] = set()
     access = False
+    peers: list[Document[PeerAuthentication]] = []
+    entries: list[Document[ServiceEntry]] = []
     for key in old.keys() | new.keys():
         was, now = old.get(key), new.get(key)
         if was == now:
@@ -57,6 +99,10 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
         versions = [each for each in (was, now) if each is not None]
         if isinstance(versions[0].spec, _AUTH_POLICIES):
             access = True
+            continue
+        if isinstance(versions[0].spec, (PeerAuthentication, ServiceEntry)):
+            peers += of_kind(versions, PeerAuthentication)
+            entries += of_kind(versions, ServiceEntry)
             continue
         if slices := of_kind(versions, EndpointSlice):
             services = (ServiceName(each.name.namespace, each.spec.service) for each in slices)
@@ -72,8 +118,35 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
             regrouped.update(*named)
     if traits_of(before) != traits_of(after):
         return None
-    routes, rules = map(frozenset, touched.values())
-    return ChangeScope(routes, rules, frozenset(regrouped), access)
+    aliases, hosts = _names_of(entries, before, after)
+    routes, rules = (hosts | each for each in touched.values())
+    disables = before.disables_mutual_tls or after.disables_mutual_tls
+    return ChangeScope(routes, rules, hosts | regrouped, access, peers, disables, aliases)
+
+
+def _names_of(
+    entries: Iterable[Document[ServiceEntry]], before: Policies, after: Policies
+) -> tuple[frozenset[str], frozenset[str]]:
+    """Returns the names whose resolution these entries take part in, and all affected hosts.
+
+    The hosts include everything that such a name resolves to with or without the entries.
+    """
+    aliases: set[str] = set()
+    hosts: set[str] = set()
+    for entry in entries:
+        for host in entry.spec.hosts:
+            hosts.add(host.name)
+            if host.name.count(".") == 1 and not host.is_pattern:
+                aliases.add(host.name)
+                service, namespace = host.name.split(".")
+                hosts.add(host_of_service(ServiceName(namespace, service), after.domain).name)
+        for address in set(entry.spec.addresses) - aliases:
+            aliases.add(address)
+            hosts.add(ANY_ADDRESS)
+            for policies in (before, after):
+                rivals = policies.entries_by_address.get(address, ())
+                hosts.update(each.spec.hosts[0].name for each in rivals)
+    return frozenset(aliases), frozenset(hosts | aliases)
 
 
 def _hosts_of(resource: AnyDocument) -> Iterable[str]:

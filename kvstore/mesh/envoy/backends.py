@@ -28,7 +28,7 @@ from kvstore.mesh.registry_entries import (
     ServiceEntry,
     lookup_of,
 )
-from kvstore.mesh.slice_endpoints import as_endpoints
+from kvstore.mesh.slice_endpoints import as_endpoints, slice_labels
 from kvstore.mesh.workloads import identity_of
 from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
 from kvstore.model.names import ServiceName
@@ -184,6 +184,7 @@ def _with_slices(
     has_others = bool(backend.endpoints) or any(
         is_routable(each.status, unknown=True) for each in backend.instances
     )
+    context.depend_on_workload(service.name.namespace, slice_labels(service))
     added = as_endpoints(context.push.policies, service, usable(targets, has_others=has_others))
     return backend._replace(endpoints=[*backend.endpoints, *added])
 

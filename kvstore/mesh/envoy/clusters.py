@@ -218,6 +218,8 @@ def _is_plaintext(context: TranslationContext, backend: Backend) -> bool:
     if backend.entry and backend.entry.is_external:
         return True
     policies, namespace = context.push.policies, backend.namespace
+    if not context.may_disable_mutual_tls(namespace):
+        return False
     return mutual_tls_of(policies, namespace) is MutualTls.DISABLE and not any(
         each.spec.selector and each.name.namespace == namespace
         for each in policies.peer_authentications

@@ -120,6 +120,7 @@ def _add_instances(
 ) -> None:
     """Adds registered instances. There may be thousands, so the loop is optimized."""
     policies = context.push.policies
+    may_disable_tls = context.may_disable_mutual_tls(found.namespace)
     chosen = found.instances
     if labels:
         chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
@@ -143,7 +144,7 @@ def _add_instances(
             in_mesh = each.metadata.get(mark) == mode
             if in_mesh and each.service == GATEWAY:
                 in_mesh = accepts_mutual_tls(each)
-            if in_mesh and policies.disables_mutual_tls:
+            if in_mesh and may_disable_tls:
                 known_at = found.port.application_port(each)
                 in_mesh = _takes_tls(policies, each.namespace, labels_of(each), known_at)
             group = group_of(each.region, each.zone, labels_of(each) if groups.by_labels else None)
@@ -222,9 +223,9 @@ def _add_endpoints(
         seen.add(address)
         group = groups.of(*each.place[:2], each.labels, each.place.subzone)
         group.weight += each.weight or 1
-        in_mesh = each.has_identity and _takes_tls(
-            context.push.policies, found.namespace, each.labels, port
-        )
+        in_mesh = each.has_identity
+        if in_mesh and context.may_disable_mutual_tls(found.namespace):
+            in_mesh = _takes_tls(context.push.policies, found.namespace, each.labels, port)
         group.parts.append(encoded(each.address, port, _HEALTHY, each.weight or 1, in_mesh))
 
 

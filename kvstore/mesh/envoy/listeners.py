@@ -322,6 +322,7 @@ def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     """Returns the port's mutual TLS mode."""
     port = inbound.to.port
     labels = context.caller.labels
+    context.depend_on_workload(context.client.namespace, labels)
     found = peer_authentication_of(
         context.push.policies, context.client.namespace, labels, port
     ).document

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, Protocol
 
+from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import (
     TLS_MODE,
     Labels,
@@ -19,16 +20,17 @@ from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.envoy.limits import BASIS_CACHE_NAMES_MAX, BASIS_CACHE_SIZE
 from kvstore.mesh.envoy.names import split_authority
 from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient
-from kvstore.mesh.envoy.resources import ANY_HOST, Basis, BuildResult, Reference, Resource
+from kvstore.mesh.envoy.resources import ANY_HOST, Basis, BuildResult, Reference, Resource, Workload
 from kvstore.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.mesh.gateway_api.merging import restricted_to
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.model import AnyDocument, Document
-from kvstore.mesh.names import DOMAIN, Host, Scope, parse_host
+from kvstore.mesh.names import DOMAIN, Host, Scope, normalized_host, parse_host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import (
     Routes,
     destination_rule_of,
+    mutual_tls_of,
     routes_for,
     service_entry_of,
     virtual_service_of,
@@ -94,7 +96,7 @@ class PushContext:
         `httpbin.org` is parsed as a service unless a ServiceEntry declares it. An IP address may
         refer to the host of a ServiceEntry.
         """
-        name = text.lower().removesuffix(".")
+        name = normalized_host(text)
         for entry in self.policies.entries_by_address.get(name, ()):
             if is_visible(entry.spec.export_to, namespace):
                 return entry.spec.hosts[0]
@@ -131,9 +133,11 @@ class TranslationContext:
         self._namespaces: set[str] = set()
         self._documents: dict[bytes, AnyDocument] = {}
         self._names = False
+        self._workloads: set[Workload] = set()
         self.routes_of: set[str] = set()
         self.rules_of: set[str] = set()
-        """The hosts whose VirtualServices and DestinationRules were looked up."""
+        """The hosts whose VirtualServices and DestinationRules were looked up. A ServiceEntry
+        lookup is recorded in `rules_of`."""
 
     def result(
         self,
@@ -153,6 +157,7 @@ class TranslationContext:
             self._names,
             frozenset(self.routes_of),
             frozenset(self.rules_of),
+            frozenset(self._workloads),
         )
         documents = tuple(self._documents.values())
         return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)
@@ -200,8 +205,36 @@ class TranslationContext:
 
     # ---- resources -----------------------------------------------------------------------------
 
+    def host(self, text: str) -> Host:
+        """Resolves a host name as the client would. Raises `ValidationError`."""
+        self.rules_of.add(normalized_host(text))
+        host = self.push.host(text, self.client.namespace)
+        self.rules_of.add(host.name)
+        return host
+
+    def authority(self, text: str) -> tuple[Host, int]:
+        """Resolves an authority as the client would. Raises `ValidationError`."""
+        self.host(split_authority(text)[0])
+        return self.push.authority(text, self.client.namespace)
+
+    def depend_on_workload(self, namespace: str, labels: Labels | None) -> None:
+        """Records a dependency on the PeerAuthentications that apply to a workload."""
+        self._workloads.add(Workload(namespace, frozenset((labels or {}).items())))
+
+    def mutual_tls(self, namespace: str, labels: Labels | None = None, port: int = 0) -> MutualTls:
+        """Returns the mutual TLS mode of a workload port or, without labels, of a namespace."""
+        self.depend_on_workload(namespace, labels)
+        return mutual_tls_of(self.push.policies, namespace, labels, port)
+
+    def may_disable_mutual_tls(self, namespace: str) -> bool:
+        """Returns False if no workload in a namespace has the mode DISABLE. After this call, the
+        caller may look up which workloads have it without recording each of them."""
+        self._workloads.add(Workload(namespace, None))
+        return self.push.policies.disables_mutual_tls
+
     def entry(self, host: Host) -> Document[ServiceEntry] | None:
         """Returns the ServiceEntry that describes a host."""
+        self.rules_of.add(host.name)
         found = service_entry_of(self.push.policies, host, self.caller).document
         if found:
             self.depend_on(found)
@@ -278,6 +311,7 @@ class TranslationContext:
         name, may_read = host.service, self.client.may_read
         if name and may_read and not may_read(name):
             return True
+        self.rules_of.add(host.name)
         registered = (name,) if name and self.any_instance(name) else self.push.vacant
         return backend_exists(self.push.policies, registered, host, self.caller.namespace)
 

@@ -9,7 +9,10 @@ from typing import Final, NamedTuple
 from kvstore.mesh.model import AnyDocument
 from kvstore.model.names import ServiceName
 
-__all__ = ("ANY_HOST", "BuildResult", "Basis", "Reference", "Resource", "ResourceType", "resource")
+__all__ = (
+    "ANY_ADDRESS", "ANY_HOST", "BuildResult", "Basis", "Reference", "Resource", "ResourceType",
+    "Workload", "resource",
+)  # fmt: skip
 
 _VERSION_BYTES: Final = 8
 
@@ -52,6 +55,17 @@ class Reference(NamedTuple):
 
 
 ANY_HOST: Final = "*"
+ANY_ADDRESS: Final = "<addresses>"
+"""A pseudo host that stands for the addresses of all ServiceEntries."""
+
+
+class Workload(NamedTuple):
+    """A workload whose PeerAuthentications were looked up."""
+
+    namespace: str
+    labels: frozenset[tuple[str, str]] | None
+    """None means all workloads in the namespace, of which it only matters whether they disable
+    mutual TLS."""
 
 
 class Basis(NamedTuple):
@@ -67,7 +81,9 @@ class Basis(NamedTuple):
     routes: frozenset[str] = frozenset()
     """The hosts whose VirtualServices it depends on. `ANY_HOST` means all."""
     rules: frozenset[str] = frozenset()
-    """The same for DestinationRules."""
+    """The same for DestinationRules. ServiceEntries count as both."""
+    workloads: frozenset[Workload] = frozenset()
+    """The workloads whose PeerAuthentications it depends on."""
 
     def has(self, service: ServiceName) -> bool:
         """Returns whether the result depends on a service's instances."""

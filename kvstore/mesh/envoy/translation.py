@@ -46,7 +46,6 @@ from kvstore.mesh.envoy.routes import RouteBuilder
 from kvstore.mesh.envoy.tokens import KEYS, KeyServer
 from kvstore.mesh.names import DOMAIN, Host
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.proxyless.dns_clusters import InstanceClusterName
 from kvstore.mesh.proxyless.resources import grpc_cluster, server_listener, target_listener
 from kvstore.mesh.proxyless.resources import routes_of as grpc_routes
@@ -129,7 +128,7 @@ class Translation:
                 case ResourceType.ROUTES:
                     return self._routes(name, context)
         except ValidationError:
-            return _NOTHING
+            return context.result(None)  # a ServiceEntry may make the name valid
 
     def steps(
         self, kind: ResourceType, name: str, client: XdsClient
@@ -137,10 +136,11 @@ class Translation:
         """Like `build`, but yields periodically so that the event loop can run other work."""
         if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
             return self.build(kind, name, client)
+        context = TranslationContext(self._push, client)
         try:
-            return (yield from self._gateway_routes(name, TranslationContext(self._push, client)))
+            return (yield from self._gateway_routes(name, context))
         except ValidationError:
-            return _NOTHING
+            return context.result(None)
 
     def sharing(self, kind: ResourceType, name: str, client: XdsClient) -> XdsClient:
         """Returns the client reduced to the attributes that a resource depends on. Clients that are
@@ -195,13 +195,12 @@ class Translation:
         about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
         return host in policies.entries_by_address or any(each.of(host) for each in about)
 
-    def _is_mesh_service(self, host: Host) -> bool:
+    def _is_mesh_service(self, host: Host, context: TranslationContext) -> bool:
         """Returns whether a host without instances is certainly a mesh service. Its requests must
         then not go to another host with that name, least of all in plaintext."""
         if host.service is None or self._is_configured(host.name):
             return True
-        accepted = mutual_tls_of(self._push.policies, host.service.namespace)
-        return accepted is MutualTls.STRICT
+        return context.mutual_tls(host.service.namespace) is MutualTls.STRICT
 
     # ---- clusters and endpoints ----------------------------------------------------------------
 
@@ -210,15 +209,13 @@ class Translation:
         one that policies refer to."""
         if "|" in name:
             parsed = ClusterName.of(name)
-            host = self._push.host(parsed.host, context.client.namespace)
-            found = backend_of(context, host, parsed.port)
+            found = backend_of(context, context.host(parsed.host), parsed.port)
             return parsed._replace(port=found.port.number), found
-        host, port = self._push.authority(name, context.client.namespace)
+        host, port = context.authority(name)
         found = backend_of(context, host, port)
         if not (found.instances or found.endpoints or found.entry):
             context.routes_of.add(host.name)
-            context.rules_of.add(host.name)
-            if not self._is_mesh_service(host):
+            if not self._is_mesh_service(host, context):
                 # Not a mesh service, so it may be a host on the local network.
                 found = foreign_backend(Host(split_authority(name)[0]), port)
         return ClusterName(found.host.name, found.port.number), found
@@ -300,9 +297,9 @@ class Translation:
             built = listener
         else:
             parsed = ListenerName.of(name)
-            host, at = self._called(parsed, client)
+            host, at = self._called(parsed, context)
             if not at:
-                return _NOTHING
+                return context.result(None)
             if client.redirected and blocking_policy(context, host):
                 return context.result(None)
             about = host.service
@@ -316,15 +313,18 @@ class Translation:
         if name.startswith(INBOUND):
             server = server_listener(name, context)
             return context.result(finished(ResourceType.LISTENER, name, server))
-        host, port = self._push.authority(name, context.client.namespace)
+        host, port = context.authority(name)
         maker = RouteBuilder(context, port)
         built = target_listener(name, grpc_routes(maker, host))
         listener = finished(ResourceType.LISTENER, name, built)
         return context.result(listener, _clusters(maker.clusters), host.service)
 
-    def _called(self, parsed: ListenerName, client: XdsClient) -> tuple[Host, tuple[Address, ...]]:
+    def _called(
+        self, parsed: ListenerName, context: TranslationContext
+    ) -> tuple[Host, tuple[Address, ...]]:
         """Returns a host and the addresses on which the application reaches it, which are empty if
         it is not an upstream."""
+        client = context.client
         if self._calls[0] is not client:
             # A proxy requests all its listeners in sequence.
             by_key = {
@@ -332,7 +332,7 @@ class Translation:
                 for each in client.calls
             }
             self._calls = client, by_key
-        host = self._push.host(parsed.host, client.namespace)
+        host = context.host(parsed.host)
         if client.redirected and parsed.host in self._push.policies.entries_by_address:
             return host, (Address(parsed.host, parsed.port),)
         return host, self._calls[1].get((host, parsed.port), ())
@@ -345,7 +345,7 @@ class Translation:
             built, needed = listeners.inbound_table(context, inbound)
             return context.result(finished(ResourceType.ROUTES, name, built), _clusters(needed))
         parsed = ListenerName.of(name)
-        host = self._push.host(parsed.host, context.client.namespace)
+        host = context.host(parsed.host)
         maker = RouteBuilder(context, parsed.port)
         built = routes.host_table(name, host, parsed.port, maker)
         leads_to = _clusters([*maker.clusters, *maker.mirrors])

@@ -39,6 +39,7 @@ from kvstore.mesh.envoy.messages import boolean, duration, number, packed, socke
 from kvstore.mesh.envoy.names import ORIGINAL, REDIRECTED, ListenerName
 from kvstore.mesh.envoy.node_metadata import Address, InterceptionSettings, Network, XdsClient
 from kvstore.mesh.envoy.push_context import TranslationContext
+from kvstore.mesh.envoy.resources import ANY_ADDRESS
 from kvstore.mesh.envoy.traffic_policy import circuit_breakers
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.traffic import ConnectionPool
@@ -109,6 +110,7 @@ def _described(context: TranslationContext) -> dict[int, list[Network]]:
     """Returns the ServiceEntry addresses by port. An entry without ports is listed under 0, which
     means every port."""
     found: dict[int, list[Network]] = {}
+    context.rules_of.add(ANY_ADDRESS)
     for each in context.push.policies.service_entries:
         if each.spec.addresses and is_visible(each.spec.export_to, context.client.namespace):
             context.depend_on(each)

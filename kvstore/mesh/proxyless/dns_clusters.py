@@ -110,7 +110,7 @@ def spread(action: RouteAction, context: TranslationContext) -> list[str]:
 def _instances(name: str, context: TranslationContext) -> list[tuple[str, int, int]]:
     """Returns a cluster's instances if any of them has a host name."""
     cluster_name = ClusterName.of(name)
-    host = context.push.host(cluster_name.host, context.client.namespace)
+    host = context.host(cluster_name.host)
     backend = backend_of(context, host, cluster_name.port)
     if backend.lookup not in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
         return []

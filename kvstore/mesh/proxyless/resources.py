@@ -82,7 +82,7 @@ from kvstore.mesh.envoy.push_context import TLS_MODE, TranslationContext, accept
 from kvstore.mesh.envoy.routes import RouteBuilder, table
 from kvstore.mesh.envoy.traffic_policy import outlier_detection
 from kvstore.mesh.names import Host
-from kvstore.mesh.precedence import authorization_policies_of, mutual_tls_of
+from kvstore.mesh.precedence import authorization_policies_of
 from kvstore.mesh.proxyless.bootstrap import PROVIDER
 from kvstore.mesh.proxyless.dns_clusters import InstanceClusterName, find_by_name, spread
 from kvstore.mesh.registry_entries import Resolution
@@ -186,7 +186,7 @@ def _is_encrypted(context: TranslationContext, found: Backend, tls: ClientTls | 
     if found.entry and found.entry.workload_selector:
         labels = found.entry.workload_selector
     port = found.port.target or found.port.number
-    accepted = mutual_tls_of(context.push.policies, found.namespace, labels, port)
+    accepted = context.mutual_tls(found.namespace, labels, port)
     if accepted is not MutualTls.PERMISSIVE:
         return accepted is MutualTls.STRICT
     identities = [*map(accepts_mutual_tls, found.instances)]
@@ -231,7 +231,7 @@ def server_listener(name: str, context: TranslationContext) -> Listener:
     )
     filters = [Filter(name="http", typed_config=packed(manager))]
     chain = FilterChain(filters=filters)
-    accepted = mutual_tls_of(policies, client.namespace, labels, at.port)
+    accepted = context.mutual_tls(client.namespace, labels, at.port)
     has_identity = labels.get(TLS_MODE[0]) == TLS_MODE[1]
     if accepted is MutualTls.STRICT or (has_identity and accepted is not MutualTls.DISABLE):
         chain.transport_socket.CopyFrom(server_transport())
