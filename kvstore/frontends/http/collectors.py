@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from kvstore.base.listeners import connection_counts
 from kvstore.base.metrics import Metrics
 from kvstore.errors import DISK_STALLED
+from kvstore.frontends.http.connection import served_by_port
 from kvstore.pb.names import alarm_name
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import NodeStatus
@@ -246,7 +247,7 @@ class OsCollector(_LazyCollector):
 
 
 class PortsCollector(_LazyCollector):
-    """Exports open and rejected client connections by listener type."""
+    """Exports client connections and fast path responses by listener type."""
 
     def collect(self) -> Iterator[Metric]:
         connected = GaugeMetricFamily(
@@ -262,7 +263,14 @@ class PortsCollector(_LazyCollector):
         for each in connection_counts():
             connected.add_metric([each.port], each.connected)
             rejected.add_metric([each.port], each.refused)
-        yield from (connected, rejected)
+        served = CounterMetricFamily(
+            "kvstore_http_fast_path_responses",
+            "HTTP responses sent from a recording instead of by a handler, by listener type.",
+            labels=["port"],
+        )
+        for port, count in sorted(served_by_port().items()):
+            served.add_metric([port], count)
+        yield from (connected, rejected, served)
 
 
 def _open_files() -> int:

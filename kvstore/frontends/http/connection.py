@@ -9,7 +9,9 @@ the rest of the connection unscanned, so the two parsers cannot disagree about a
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from collections import Counter
+from typing import Any, Final
+from weakref import WeakSet
 
 from aiohttp import web
 
@@ -21,14 +23,15 @@ from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGr
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 from kvstore.security.settings import certificate_user
 
-__all__ = ("FastPath", "HttpConnection")
+__all__ = ("FastPath", "HttpConnection", "served_by_port")
 
 
 class FastPath:
     """The state that the connections of one server share."""
 
-    def __init__(self, sample: Sample | None = None) -> None:
-        """`sample` selects the requests to trace."""
+    def __init__(self, port: str, sample: Sample | None) -> None:
+        """`port` is the listener type used in metrics. `sample` selects the requests to trace."""
+        self.port = port
         self.sample = sample
         self.parser = HeadParser()
         self.replays = ReplayCache()
@@ -36,6 +39,7 @@ class FastPath:
         self.closed = False
         self.served = 0
         """The number of responses sent without aiohttp."""
+        _open.add(self)
 
     async def record(self, request: web.Request, response: web.StreamResponse) -> None:
         """Records an offered response. Must be the last `on_response_prepare` hook."""
@@ -55,8 +59,20 @@ class FastPath:
     def close(self) -> None:
         """Passes all parked and future requests to aiohttp."""
         self.closed = True
+        _open.discard(self)
         self.replays.clear()
         self.waits.close()
+
+
+_open: Final[WeakSet[FastPath]] = WeakSet()
+
+
+def served_by_port() -> Counter[str]:
+    """Returns the number of responses that the fast path has sent, by listener type."""
+    served: Counter[str] = Counter()
+    for fast in _open:
+        served[fast.port] += fast.served
+    return served
 
 
 class HttpConnection(LimitedRequestHandler):

@@ -55,9 +55,8 @@ class HttpServer:
         application's own."""
         app.middlewares[:0] = middlewares
         app[PORT] = self._port = port
-        self.fast_path = FastPath(
-            next((each.sample for each in middlewares if isinstance(each, TracingMiddleware)), None)
-        )
+        samples = (each.sample for each in middlewares if isinstance(each, TracingMiddleware))
+        self.fast_path = FastPath(port, next(samples, None))
         app.on_response_prepare.append(self.fast_path.record)
         self._runner = web.AppRunner(
             app,
