@@ -43,8 +43,10 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
+    "kvstore/frontends/consul": "body_fields change_index check_definitions check_output "
+    "check_states nodes view",
     "kvstore/frontends/xds": "cache delta session ack_state dependencies stream sotw",
-    "kvstore/model": "instances names times",
+    "kvstore/model": "consul foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups selection service",
     "kvstore/mesh/quotas": "ledger local_allowance",

@@ -45,6 +45,7 @@ __all__ = (
     "service_name_of",
     "service_of",
     "status_of",
+    "tags_of",
 )
 
 T = TypeVar("T")
@@ -97,7 +98,8 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
     data: dict[str, Any] = {"node": node, "id": id_}
     if node_address not in (node, address):
         data["at"] = node_address
-    if label_of(name) != name:
+    label = label_of(name)
+    if label != name:
         data["name"] = name
     if not own_address:
         data["own"] = False
@@ -111,7 +113,7 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
         data["more"] = more
     return Instance(
         namespace=DEFAULT_NAMESPACE,
-        service=label_of(name),
+        service=label,
         id=instance_id(node, id_),
         address=address,
         ports=ports,
@@ -129,14 +131,13 @@ def service_of(instance: Instance) -> dict[str, Any]:
     """Converts an instance to a Consul service definition."""
     data = consul_data(instance)
     address = "" if data.get("own") is False else instance.address
-    tags = data.get("tags")
     meta = data.get("meta")
     warning = data.get("warning")
     more = data.get("more")
     service: dict[str, Any] = {
         "ID": service_id_of(instance),
         "Service": service_name_of(instance),
-        "Tags": tags if isinstance(tags, list) and _are_strings(tags) else list(instance.tags),
+        "Tags": tags_of(instance),
         "Meta": meta
         if isinstance(meta, dict) and _are_strings(meta.values())
         else _meta_of(instance, own="node" in data),
@@ -155,6 +156,12 @@ def service_of(instance: Instance) -> dict[str, Any]:
         if isinstance(tagged, dict):
             service["TaggedAddresses"] = {**_tagged(address, instance.port), **tagged}
     return service
+
+
+def tags_of(instance: Instance) -> list[str]:
+    """Returns all tags of a service, including those that exceed the registry's limits."""
+    tags = consul_data(instance).get("tags")
+    return tags if isinstance(tags, list) and _are_strings(tags) else list(instance.tags)
 
 
 def consul_data(instance: Instance) -> Mapping[str, Any]:
@@ -197,17 +204,15 @@ def service_name_of(instance: Instance) -> str:
     return _stored_string(instance, "name") or instance.service
 
 
-_STATUSES: Final[Mapping[str, Status]] = {
-    "passing": Status.UP,
-    "warning": Status.DEGRADED,
-    "critical": Status.DOWN,
-}
-
-
 def status_of(checks: Iterable[str]) -> Status:
     """Returns the status implied by the worst of these check states, or UP if there are none."""
-    found = {_STATUSES.get(word, Status.DOWN) for word in checks}
-    return next((each for each in (Status.DOWN, Status.DEGRADED) if each in found), Status.UP)
+    worst = Status.UP
+    for word in checks:
+        if word == "warning":
+            worst = Status.DEGRADED
+        elif word != "passing":
+            return Status.DOWN
+    return worst
 
 
 # ---- helpers -------------------------------------------------------------------------------------
@@ -304,7 +309,13 @@ def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
 
 def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]:
     """Returns the remaining fields that have non-default values."""
-    more = {field: service[field] for field in _VERBATIM_FIELDS if _is_set(service.get(field))}
+    more = {
+        field: service[field]
+        for field in _VERBATIM_FIELDS
+        if field in service and _is_set(service[field])
+    }
+    if "TaggedAddresses" not in more:
+        return more
     tagged = _map(more, "TaggedAddresses")
     derived = _tagged(address, port)
     own = {name: each for name, each in tagged.items() if derived.get(name) != each}

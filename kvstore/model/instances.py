@@ -11,6 +11,7 @@ missing, and otherwise the reported status. It is also stored, for the benefit o
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
@@ -528,10 +529,9 @@ def _check_stored(instance: Instance) -> None:
         raise ValidationError(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
     for tag in instance.tags:
         _check_length("tag", tag, limits.TAG_CHARS_MAX)
-    size = sum(
-        len(f"{name}{value}".encode("utf-8", "replace"))
-        for name, value in instance.metadata.items()
-    )
+    size = 0
+    for name, value in instance.metadata.items():
+        size += len(f"{name}{value}".encode("utf-8", "replace"))
     if size > limits.METADATA_BYTES_MAX:
         raise ValidationError(
             f"metadata is too large: {size} bytes (limit {limits.METADATA_BYTES_MAX})"
@@ -539,7 +539,7 @@ def _check_stored(instance: Instance) -> None:
     if len(instance.checks) > CHECKS_MAX:
         raise ValidationError(f"too many checks: {len(instance.checks)} (limit {CHECKS_MAX})")
     try:
-        for each in distinct(instance.checks):
+        for each in distinct(instance.checks) if instance.checks else ():
             validate(each)
     except BadCheckError as error:
         raise ValidationError(str(error)) from None
@@ -559,12 +559,15 @@ def _check_stored(instance: Instance) -> None:
             )
 
 
+_NOT_IN_ADDRESSES: Final = re.compile(r"""[^!-~]|[/"'\\]""")
+
+
 def _check_address_and_ports(instance: Instance) -> None:
     address = instance.address
     if not address:
         raise ValidationError("instance has no address")
     _check_length("address", address, limits.ADDRESS_CHARS_MAX)
-    if not address.isascii() or not address.isprintable() or set(address) & set(" /\"'\\"):
+    if _NOT_IN_ADDRESSES.search(address):
         raise _no_host(address)
     if not instance.ports:
         raise ValidationError("instance has no port")

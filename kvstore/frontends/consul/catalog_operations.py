@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvstore.frontends.consul.check_definitions import parse_catalog_check
@@ -376,7 +375,7 @@ class PendingCatalog:
         if before == node or self.nodes[node.name] is None:
             return node
         created = before.created if before is not None else revision
-        return replace(node, created=created, revision=revision)
+        return node._replace(created=created, revision=revision)
 
     def _service_result(self, instance: Instance) -> ResultBuilder:
         return lambda revision: {"Service": node_service(self._entry(instance, revision))}

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.go_values import format_duration
 from kvstore.frontends.consul import limits
@@ -47,8 +46,10 @@ _UNSUPPORTED_TYPES: Final[Mapping[str, str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class CheckDefinition:
+_NOTHING: Final[Mapping[str, Any]] = {}
+
+
+class CheckDefinition(NamedTuple):
     """A check definition as stored on an instance or a node."""
 
     id: str
@@ -62,30 +63,29 @@ class CheckDefinition:
     """Time in the critical state after which the service is deregistered; 0 means never."""
     interval: str = ""
     timeout: str = ""
-    more: Mapping[str, Any] = field(default_factory=dict)
+    more: Mapping[str, Any] = _NOTHING
     """Returned to clients as the check's `CheckDefinition`."""
     output_max: int = 0
     """Maximum size of the output that clients see, in bytes; 0 means the stored size."""
 
     def to_json(self) -> dict[str, Any]:
         """Returns the stored JSON representation, omitting empty fields."""
-        raw = {name: getattr(self, name) for name in self.__slots__}
-        return {name: value for name, value in raw.items() if value}
+        return {name: value for name, value in zip(self._fields, self, strict=True) if value}
 
-    @classmethod
-    def from_json(cls, raw: Any) -> CheckDefinition | None:
+    @staticmethod
+    def from_json(raw: Any) -> CheckDefinition | None:
         """Parses the output of `to_json`. Returns None for invalid input."""
-        if not isinstance(raw, dict) or not raw.get("id"):
+        if not isinstance(raw, dict):
             return None
-        fields = {
-            name: raw[name]
-            for name, kind in _FIELD_KINDS.items()
-            if type(raw.get(name)) is kind  # stored values are untrusted
+        # Stored values are untrusted.
+        fields: dict[str, Any] = {
+            name: each for name, each in raw.items() if _FIELD_KINDS.get(name) is type(each)
         }
-        return cls(**{"id": "", "name": "", **fields}) if fields.get("id") else None
+        fields.setdefault("name", "")
+        return CheckDefinition(**fields) if fields.get("id") else None
 
 
-_FIELD_KINDS: Final = {
+_FIELD_KINDS: Final[dict[str, type]] = {
     "id": str,
     "name": str,
     "kind": str,
@@ -99,8 +99,7 @@ _FIELD_KINDS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class CheckRequest:
+class CheckRequest(NamedTuple):
     """A check that a client requests to register."""
 
     definition: CheckDefinition
@@ -185,15 +184,14 @@ def _parse_check(raw: Mapping[str, Any], id_: str, name: str) -> CheckRequest:
     if ttl_s > 0:
         ttl_s = math.ceil(ttl_s)
         return CheckRequest(
-            replace(definition, kind="ttl", ttl_s=ttl_s if ttl_s <= DURATION_MAX_S else 0),
+            definition._replace(kind="ttl", ttl_s=ttl_s if ttl_s <= DURATION_MAX_S else 0),
             status=status or "critical",
         )
     try:
         probe = check_from_consul(raw, registry_check_name(id_))
     except BadCheckError as error:
         raise _invalid(str(error)) from None
-    definition = replace(
-        definition,
+    definition = definition._replace(
         kind=probe.kind,
         interval=format_duration(probe.interval_s),
         timeout=format_duration(probe.timeout_s),

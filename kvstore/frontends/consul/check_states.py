@@ -67,6 +67,7 @@ EXPIRED: Final = "TTL expired"
 _MAINTENANCE_STATUSES: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)
 _NODE: Final = "_node"
 """Name of the result that holds the node's worst check."""
+_STATES: Final = {str(each): consul_status(each) for each in Status}
 NO_REASON: Final = "no reason was given"
 SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 """Followed by a service ID, the ID of the check that reports the service's maintenance mode."""
@@ -98,13 +99,16 @@ def heartbeat_check(instance: Instance, definitions: Sequence[CheckDefinition]) 
     return next((each.id for each in definitions if each.ttl_s), "")
 
 
-def checks_of(instance: Instance) -> list[CheckState]:
+def checks_of(
+    instance: Instance, definitions: Sequence[CheckDefinition] | None = None
+) -> list[CheckState]:
     """Returns the checks visible to Consul clients. The worst of them matches the instance's
-    status."""
+    status. A caller that has the result of `definitions_of` can pass it."""
     if in_node_maintenance(instance):
         # The node's maintenance check already reports this.
         instance = instance._replace(override=None)
-    definitions = definitions_of(instance)
+    if definitions is None:
+        definitions = definitions_of(instance)
     found = _check_states(instance, definitions)
     reason = maintenance_of(instance)
     if reason is not None:
@@ -113,8 +117,10 @@ def checks_of(instance: Instance) -> list[CheckState]:
         found.append(CheckState(CheckDefinition(id_, name, "maintenance", reason), "critical"))
         return found
     status = consul_status(instance.status)
-    statuses = [_node_status(instance), *(each.status for each in found)]
-    worst = max(statuses, key=STATUSES.index)
+    worst = _node_status(instance)
+    for state in found:
+        if STATUSES.index(state.status) > STATUSES.index(worst):
+            worst = state.status
     if status and STATUSES.index(status) < STATUSES.index(worst):
         # A status override takes precedence over the check results.
         return [each._replace(status=status) for each in found]
@@ -171,9 +177,7 @@ def _state(stored: Any) -> str:
     if not isinstance(stored, dict):
         return ""
     status_name = stored.get("status")
-    if not isinstance(status_name, str) or status_name not in Status.__members__:
-        return "critical"
-    return consul_status(Status(status_name))
+    return _STATES.get(status_name, "critical") if isinstance(status_name, str) else "critical"
 
 
 def has_result(instance: Instance, request: CheckRequest) -> bool:
@@ -283,14 +287,14 @@ def _with_ttl_and_status(instance: Instance, definitions: Sequence[CheckDefiniti
         ttl_s, grace_s = limits.CHECKED_TTL_S, DURATION_MAX_S
     elif first is not None:
         ttl_s, grace_s = first.ttl_s, first.after_s or DURATION_MAX_S
-    instance = instance._replace(ttl_s=ttl_s, grace_s=grace_s, silent=False)
-    return instance._replace(reported=_worst(instance, definitions))
+    reported = _worst(instance, definitions)
+    return instance._replace(ttl_s=ttl_s, grace_s=grace_s, silent=False, reported=reported)
 
 
 def _worst(instance: Instance, definitions: Sequence[CheckDefinition]) -> Status:
     """Returns the worst check status. A missed heartbeat is tracked separately, because the
     instance can recover from it without a check update."""
-    alive = instance._replace(silent=False)
+    alive = instance._replace(silent=False) if instance.silent else instance
     own = [each.status for each in _check_states(alive, definitions)]
     return status_of((_node_status(instance), *own))
 
@@ -408,6 +412,8 @@ def with_maintenance(
 ) -> Instance:
     """Enables maintenance mode with `reason`, or disables it if `reason` is None. `of_node`
     indicates maintenance of the whole node."""
+    if reason is None and instance.override is None and "of_node" not in consul_data(instance):
+        return instance
     stored = {
         name: value
         for name, value in consul_data(instance).items()

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
@@ -262,7 +261,7 @@ def _is_health_change(before: ConsulNode | None, after: ConsulNode) -> bool:
     old = before or ConsulNode(after.name, after.name)
     statuses = [[check.status for check in node.checks] for node in (old, after)]
     return (
-        replace(after, checks=old.checks, maintenance=old.maintenance) == old
+        after._replace(checks=old.checks, maintenance=old.maintenance) == old
         and [each.definition for each in old.checks] == [each.definition for each in after.checks]
         and (statuses[0] != statuses[1] or (old.maintenance is None) != (after.maintenance is None))
         and len(after.encode()) <= len(old.encode()) + GROWTH_BYTES_MAX

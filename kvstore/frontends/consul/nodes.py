@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.go_values import json_object
 from kvstore.frontends.consul.check_definitions import STATUSES, CheckDefinition, CheckRequest
@@ -26,8 +25,7 @@ ALIVE: Final = "serfHealth"
 MAINTENANCE: Final = "_node_maintenance"
 
 
-@dataclass(frozen=True, slots=True)
-class NodeCheck:
+class NodeCheck(NamedTuple):
     """A node-level check with its latest result."""
 
     definition: CheckDefinition
@@ -41,8 +39,7 @@ def _as_dict(raw: Any) -> dict[str, Any]:
     return raw if isinstance(raw, dict) else {}
 
 
-@dataclass(frozen=True, slots=True)
-class ConsulNode:
+class ConsulNode(NamedTuple):
     """A node in the Consul catalog."""
 
     name: str
@@ -66,8 +63,7 @@ class ConsulNode:
 
     def with_attributes(self, new: ConsulNode) -> ConsulNode:
         """Returns this node with the attributes of `new`, retaining its checks."""
-        return replace(
-            self,
+        return self._replace(
             address=new.address,
             id=new.id,
             meta=new.meta,
@@ -95,8 +91,10 @@ class ConsulNode:
 
     def worst(self) -> tuple[str, str]:
         """Returns the status and output of the worst check."""
+        if not self.checks:
+            return "passing", ""
         found = [(each.status, f"{each.definition.id}: {each.output}") for each in self.checks]
-        return max(found, key=lambda each: STATUSES.index(each[0]), default=("passing", ""))
+        return max(found, key=lambda each: STATUSES.index(each[0]))
 
     def check(self, check_id: str) -> NodeCheck | None:
         """Returns the check with the given ID, or None."""
@@ -107,17 +105,17 @@ class ConsulNode:
         result."""
         existing = self.check(check_request.definition.id)
         if existing is not None:
-            new = replace(existing, definition=check_request.definition)
+            new = existing._replace(definition=check_request.definition)
         else:
             new = NodeCheck(
                 check_request.definition, check_request.status, check_request.output, now_ms
             )
         if new == existing:
             return self
-        return replace(self, checks=(*self._without(new.definition.id), new))
+        return self._replace(checks=(*self._without(new.definition.id), new))
 
     def without_check(self, check_id: str) -> ConsulNode:
-        return replace(self, checks=self._without(check_id))
+        return self._replace(checks=self._without(check_id))
 
     def _without(self, check_id: str) -> tuple[NodeCheck, ...]:
         return tuple(each for each in self.checks if each.definition.id != check_id)
@@ -130,9 +128,9 @@ class ConsulNode:
         if existing is None:
             return self
         since_ms = existing.since_ms if existing.status == status else now_ms
-        new = replace(existing, status=status, output=output, since_ms=since_ms)
+        new = existing._replace(status=status, output=output, since_ms=since_ms)
         checks = tuple(new if each is existing else each for each in self.checks)
-        return replace(self, checks=checks)
+        return self._replace(checks=checks)
 
     # ---- serialization -------------------------------------------------------------------
 
@@ -161,12 +159,12 @@ class ConsulNode:
             )
         return value
 
-    @classmethod
-    def decode(cls, name: str, value: bytes, created: int, revision: int) -> ConsulNode:
+    @staticmethod
+    def decode(name: str, value: bytes, created: int, revision: int) -> ConsulNode:
         """Parses the output of `encode`, ignoring any invalid parts."""
         raw = json_object(value)
         maintenance = raw.get("maintenance")
-        return cls(
+        return ConsulNode(
             name,
             str(raw.get("address") or name),
             str(raw.get("id") or ""),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from functools import reduce
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -279,7 +278,7 @@ class Registrar:
         def change(before: ConsulNode | None) -> ConsulNode | None:
             if (before is None or before.maintenance is None) == (reason is None):
                 return before  # Consul keeps the first reason
-            after = replace(before or ConsulNode(node, node), maintenance=reason)
+            after = (before or ConsulNode(node, node))._replace(maintenance=reason)
             return after if after.has_state else None
 
         await self._change_node(node, change)
@@ -364,7 +363,7 @@ class Registrar:
             for owner in self._other_owners(node, service_id, (definition.id,)):
                 for state in _states_of(owner):
                     if state.definition.id == definition.id:
-                        return replace(request, status=state.status, output=state.output)
+                        return request._replace(status=state.status, output=state.output)
         return request
 
     async def _remove_from_others(

@@ -16,9 +16,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvstore.frontends.consul import limits
@@ -35,6 +34,7 @@ from kvstore.model.consul import (
     service_id_of,
     service_name_of,
     service_of,
+    tags_of,
 )
 from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
@@ -96,31 +96,38 @@ def _visible_checks(states: Iterable[CheckState], *service: Any) -> _Checks:
 
 
 class _VisibleInstance(NamedTuple):
-    """The client-visible state of an instance."""
+    """What the indexes need to know about an instance."""
 
     node: str
     service_id: str
     name: str
     tags: Sequence[str]
-    definition: dict[str, Any]
-    address: str
     checks: _Checks
     defined: frozenset[str]
     """IDs of the checks that clients defined and can update."""
+    is_timed: bool
+    """Whether a check has a TTL or a deregistration timeout."""
 
 
 def _visible_instance(instance: Instance) -> _VisibleInstance:
-    definition = service_of(instance)
-    name = service_name_of(instance)
+    name, tags, definitions = service_name_of(instance), tags_of(instance), definitions_of(instance)
     return _VisibleInstance(
         node_of(instance),
         service_id_of(instance),
         name,
-        definition["Tags"],
-        definition,
-        node_address_of(instance),
-        _visible_checks(checks_of(instance), name, definition["Tags"]),
-        frozenset(each.id for each in definitions_of(instance)),
+        tags,
+        _visible_checks(checks_of(instance, definitions), name, tags),
+        frozenset([each.id for each in definitions]),
+        any(each.after_s != 0 or each.ttl_s != 0 for each in definitions),
+    )
+
+
+def _same_service(then: Instance, now: Instance) -> bool:
+    """Returns whether clients see the same node and service, ignoring its checks."""
+    return (
+        node_of(then) == node_of(now)
+        and node_address_of(then) == node_address_of(now)
+        and service_of(then) == service_of(now)
     )
 
 
@@ -130,16 +137,22 @@ class _ServiceCounts:
     __slots__ = ("names", "tags")
 
     def __init__(self) -> None:
-        self.names: Counter[str] = Counter()
-        self.tags: Counter[str] = Counter()
+        self.names: dict[str, int] = {}
+        self.tags: dict[str, int] = {}
 
     def count(self, visible: _VisibleInstance, by: int) -> None:
         """Adds (1) or removes (-1) an instance."""
-        for counter, keys in ((self.names, (visible.name,)), (self.tags, visible.tags)):
-            for key in keys:
-                counter[key] += by
-                if not counter[key]:
-                    del counter[key]
+        _add(self.names, visible.name, by)
+        for tag in visible.tags:
+            _add(self.tags, tag, by)
+
+
+def _add(counts: dict[str, int], key: str, by: int) -> None:
+    count = counts.get(key, 0) + by
+    if count:
+        counts[key] = count
+    else:
+        del counts[key]
 
 
 class _NodeIndex:
@@ -159,7 +172,8 @@ class _NodeIndex:
         return chain.from_iterable(self.services.values())
 
     def put(self, service_id: str, name: InstanceName) -> None:
-        self.remove(service_id, name)
+        if service_id in self.services:
+            self.remove(service_id, name)
         self.services[service_id] = (*self.services.get(service_id, ()), name)
 
     def remove(self, service_id: str, name: InstanceName) -> None:
@@ -258,6 +272,8 @@ class ConsulView:
         """Returns a service by node and ID. If several match, prefers one registered through the
         Consul API."""
         names = self._nodes.get(node, _NONE).services.get(service_id, ())
+        if len(names) < 2:
+            return self._entry(names[0]) if names else None
         entries = [entry for entry in map(self._entry, names) if entry is not None]
         entries.reverse()  # after a rename, find the new instance first
         return max(
@@ -310,8 +326,7 @@ class ConsulView:
         """Indexes one batch of changed instances and schedules the next."""
         self._scheduled = False
         try:
-            for _ in range(min(len(self._changed), limits.INDEXED_PER_ITERATION)):
-                name = next(iter(self._changed))
+            for name in list(islice(self._changed, limits.INDEXED_PER_ITERATION)):
                 self._index(name, self._changed.pop(name))
         finally:  # all requests wait for this, so continue even if an instance raises
             if self._changed:
@@ -326,7 +341,9 @@ class ConsulView:
         then = self._instances.get(name)
         if now is then:
             return
-        nodes = {node_of(each) for each in (then, now) if each is not None}
+        before = _visible_instance(then) if then is not None else None
+        after = _visible_instance(now) if now is not None else None
+        nodes = [each.node for each in (before, after) if each is not None]
         derived = {
             each: self._derived_address(each) for each in nodes if each not in self.keys.nodes
         }
@@ -334,22 +351,21 @@ class ConsulView:
             del self._instances[name]
         else:
             self._instances[name] = now
-        before = _visible_instance(then) if then is not None else None
-        after = _visible_instance(now) if now is not None else None
         topics: set[Topic] = set()
-        if before is None or after is None or before[:6] != after[:6]:
-            topics |= {
-                SERVICES,
-                topic_of("catalog", name.service),
-                topic_of("health", name.service),
-            }
+        if then is None or now is None or not _same_service(then, now):
+            topics = {SERVICES, topic_of("catalog", name.service), topic_of("health", name.service)}
             self._count(name.service, before, after)
             topics |= self._update_node_index(name, before, after)
+            if then and now and node_address_of(then) != node_address_of(now):
+                topics.add(NODES)
         if then is not None and now is not None and then.stale != now.stale:
             topics.add(topic_of("health", name.service))  # `?passing` omits instances on standby
         topics |= self._update_check_index(name, before, after)
         topics |= _status_topics(name.service, before, after)
-        self._update_timed(name, now)
+        if after is not None and after.is_timed:
+            self.timed[name] = None
+        else:
+            self.timed.pop(name, None)
         self._update_agent_managed(name, now)
         if self._responses.size:
             self._invalidate_instance(name, nodes, derived)
@@ -397,18 +413,16 @@ class ConsulView:
         """Moves an instance from its old node to its new one. Returns the affected node topics."""
         topics: set[Topic] = set()
         if after is not None:
-            on_node = self._nodes.setdefault(after.node, _NodeIndex())
-            if not on_node.services:
-                topics |= _NODE_TOPICS
-            elif before is not None and before.address != after.address:
-                topics.add(NODES)
+            on_node = self._nodes.get(after.node, _NONE)
+            if on_node is _NONE:
+                on_node = self._nodes[after.node] = _NodeIndex()
+                topics.update(_NODE_TOPICS)
             on_node.put(after.service_id, name)
             topics.add(topic_of("node", after.node))
         if before is not None:
             topics.add(topic_of("node", before.node))
             on_node = self._nodes.get(before.node, _NONE)
-            moved = after is None or before[:2] != after[:2]
-            if moved:
+            if after is None or (before.node, before.service_id) != (after.node, after.service_id):
                 on_node.remove(before.service_id, name)
         return topics
 
@@ -430,14 +444,6 @@ class ConsulView:
                 del self._nodes[before.node]
                 return set(_NODE_TOPICS)
         return set()
-
-    def _update_timed(self, name: InstanceName, instance: Instance | None) -> None:
-        """Updates the instance's membership in `timed`."""
-        definitions = definitions_of(instance) if instance is not None else []
-        if any(each.after_s or each.ttl_s for each in definitions):
-            self.timed[name] = None
-        else:
-            self.timed.pop(name, None)
 
     def _update_agent_managed(self, name: InstanceName, instance: Instance | None) -> None:
         if instance is None or not is_agent_managed(instance):
@@ -487,9 +493,12 @@ def _attributes(node: ConsulNode) -> tuple[Any, ...]:
 
 def _states(then: _Checks, now: _Checks) -> set[Topic]:
     """Returns the state topics affected by added, removed or changed checks."""
-    moved = [id_ for id_ in then.keys() | now.keys() if then.get(id_) != now.get(id_)]
-    statuses = {checks[id_][0] for checks in (then, now) for id_ in moved if id_ in checks}
-    return {topic_of("state", status) for status in (ANY_STATE, *statuses)}
+    topics: set[Topic] = {topic_of("state", ANY_STATE)}
+    for checks, others in ((then, now), (now, then)):
+        for id_, fields in checks.items():
+            if others.get(id_) != fields:
+                topics.add(topic_of("state", fields[0]))
+    return topics
 
 
 def _status_topics(
