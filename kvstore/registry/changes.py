@@ -9,7 +9,8 @@ Concurrent single-key changes are batched into one log entry:
 1. If no entry is in flight, the changes from one event loop iteration are proposed in the next.
    Otherwise they wait for the in-flight entries, for at most `BATCH_WAIT_S`, and are proposed
    together. Batches therefore grow with the load.
-2. A log entry has one user, so only changes by the same user are batched.
+2. A log entry has one user, so only changes by the same user are batched. The same goes for the
+   term condition (see `leader_writes`).
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
@@ -29,8 +30,9 @@ from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
-from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, no_instance, not_written
+from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, TERM_ENDED, no_instance, not_written
 from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
+from kvstore.registry.leader_writes import IF_TERM
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 
@@ -212,6 +214,8 @@ def is_applied(outcome: BatchOutcome) -> bool:
             raise errors.NO_SPACE
         case BatchFailure.DENIED:
             raise errors.PERMISSION_DENIED
+        case BatchFailure.VOID:
+            raise TERM_ENDED
     raise BATCH_REJECTED
 
 
@@ -222,6 +226,7 @@ _SIZE_ERRORS: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
 class _QueuedWrite(NamedTuple):
     item: BatchItem
     principal: Principal | None
+    if_term: int
     future: asyncio.Future[tuple[int, BatchOutcome]]
     traces: Sequence[Trace]
 
@@ -240,7 +245,8 @@ class WriteBatcher:
     async def submit(self, item: BatchItem) -> tuple[int, BatchOutcome]:
         """Queues an item and returns the revision and its outcome."""
         loop = asyncio.get_running_loop()
-        waiting = _QueuedWrite(item, PRINCIPAL.get(), loop.create_future(), current_traces())
+        future = loop.create_future()
+        waiting = _QueuedWrite(item, PRINCIPAL.get(), IF_TERM.get(), future, current_traces())
         self._waiting.append(waiting)
         if self._send_handle is None:
             if self._in_flight:
@@ -262,10 +268,10 @@ class WriteBatcher:
         waiting, self._waiting = self._waiting, []
         batch: list[_QueuedWrite] = []
         size = 0
-        if any(each.principal is not waiting[0].principal for each in waiting):
-            waiting.sort(key=lambda each: b"" if each.principal is None else each.principal.packed)
+        if not all(_can_share_entry(each, waiting[0]) for each in waiting):
+            waiting.sort(key=_entry_key)
         for each in waiting:
-            if batch and not _same(each.principal, batch[0].principal):
+            if batch and not _can_share_entry(each, batch[0]):
                 self._propose(batch)
                 batch, size = [], 0
             batch.append(each)
@@ -302,8 +308,16 @@ class WriteBatcher:
 
         self._in_flight += 1
         with TraceScope([trace for each in batch for trace in each.traces]):
-            self._node.batch([each.item for each in batch], done, principal=batch[0].principal)
+            items = [each.item for each in batch]
+            self._node.batch(items, done, if_term=batch[0].if_term, principal=batch[0].principal)
 
 
-def _same(one: Principal | None, other: Principal | None) -> bool:
-    return one is other or (one is not None and other is not None and one.packed == other.packed)
+def _entry_key(write: _QueuedWrite) -> tuple[bytes, int]:
+    """Returns what all changes in a log entry have in common."""
+    return b"" if write.principal is None else write.principal.packed, write.if_term
+
+
+def _can_share_entry(one: _QueuedWrite, other: _QueuedWrite) -> bool:
+    if one.principal is None or other.principal is None or one.principal is other.principal:
+        return one.principal is other.principal and one.if_term == other.if_term
+    return _entry_key(one) == _entry_key(other)

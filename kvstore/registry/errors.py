@@ -11,6 +11,7 @@ __all__ = (
     "NO_CHECKERS",
     "NO_EXTENDED_CHECKERS",
     "NO_TLS_CHECKERS",
+    "TERM_ENDED",
     "behind",
     "invalid",
     "no_instance",
@@ -40,6 +41,7 @@ NO_TLS_CHECKERS = EtcdError(
 BATCH_REJECTED = EtcdError(
     Code.ABORTED, "registry: the store rejected the change; nothing was changed, try again"
 )
+TERM_ENDED = EtcdError(Code.ABORTED, "registry: the leader changed; nothing was changed, try again")
 
 
 def behind(revision: int, after: int) -> EtcdError:

@@ -40,6 +40,8 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.registry.authorization import permit_key
 from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.errors import TERM_ENDED
+from kvstore.registry.leader_writes import IF_TERM, caught_up_term
 
 __all__ = ("Registrar",)
 
@@ -115,33 +117,63 @@ class Registrar:
         """
         node, service_id = node_of(requested), service_id_of(requested)
         async with self._lock(node, service_id):
-            if caught_up:
+            # Further TTL checks get their leases before the service is written.
+            writes_once = len(check_requests) < 2 or not any(
+                each.definition.ttl_s for each in check_requests
+            )
+            term = caught_up_term(self._member) if writes_once and not caught_up else 0
+            if caught_up or term:
+                await self._registry.catalog.wait_in_sync()
                 await self._view.settle()
-                entry = self._view.find(node, service_id)
             else:
-                entry = await self.find(node, service_id)
-            before = entry.instance if entry is not None else None
-            if before is not None and before.service != requested.service:
-                # A service with the same ID from another API may be a different application.
-                before = before if "node" in consul_data(before) else None
-            now_ms = self._member.wall_ms()
-            check_requests = [self._inherit(node, service_id, each) for each in check_requests]
-            new = with_checks(requested, check_requests, before, now_ms, replace=replace_checks)
-            stored_node = self._keys.nodes.get(node)
-            if stored_node is not None:  # never routable on an unhealthy node, even briefly
-                new = after_node_check(new, *stored_node.worst(), now_ms)
-            stored = await self._put(new, before)
-            if before is not None and before.name != new.name:
-                # The service was renamed, or was originally registered through another API.
-                if in_service_maintenance(before):
-                    await self._set_maintenance(new, str(consul_data(before)["maintenance"]))
-                await self._registry.deregister(before.name, f"replaced by {new.name}")
-            stored_node = self._keys.nodes.get(node)
-            if stored_node is not None:
-                await self._apply_node_state(new, stored_node)
-            if replace_checks and before is not None and in_service_maintenance(before):
-                await self._set_maintenance(new, None)  # in Consul, maintenance mode is a check
+                await self.find(node, service_id)
+            try:
+                stored = await self._register(requested, check_requests, replace_checks, term)
+            except EtcdError as error:
+                if error != TERM_ENDED:
+                    raise
+                detach(error)
+                await self.find(node, service_id)
+                stored = await self._register(requested, check_requests, replace_checks, 0)
         await self._remove_from_others(node, service_id, check_requests)
+        return stored
+
+    async def _register(
+        self,
+        requested: Instance,
+        check_requests: Sequence[CheckRequest],
+        replace_checks: bool,
+        term: int,
+    ) -> Instance:
+        """Merges a registration with the view's state and stores it. If there is a `term`, a
+        service that the view lacks is stored only in that term."""
+        node, service_id = node_of(requested), service_id_of(requested)
+        entry = self._view.find(node, service_id)
+        before = entry.instance if entry is not None else None
+        if before is not None and before.service != requested.service:
+            # A service with the same ID from another API may be a different application.
+            before = before if "node" in consul_data(before) else None
+        now_ms = self._member.wall_ms()
+        check_requests = [self._inherit(node, service_id, each) for each in check_requests]
+        new = with_checks(requested, check_requests, before, now_ms, replace=replace_checks)
+        stored_node = self._keys.nodes.get(node)
+        if stored_node is not None:  # never routable on an unhealthy node, even briefly
+            new = after_node_check(new, *stored_node.worst(), now_ms)
+        previous = IF_TERM.set(term if entry is None else 0)
+        try:
+            stored = await self._put(new, before)
+        finally:
+            IF_TERM.reset(previous)
+        if before is not None and before.name != new.name:
+            # The service was renamed, or was originally registered through another API.
+            if in_service_maintenance(before):
+                await self._set_maintenance(new, str(consul_data(before)["maintenance"]))
+            await self._registry.deregister(before.name, f"replaced by {new.name}")
+        stored_node = self._keys.nodes.get(node)
+        if stored_node is not None:
+            await self._apply_node_state(new, stored_node)
+        if replace_checks and before is not None and in_service_maintenance(before):
+            await self._set_maintenance(new, None)  # in Consul, maintenance mode is a check
         return stored
 
     async def _put(

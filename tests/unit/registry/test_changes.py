@@ -57,7 +57,7 @@ class ManualNode:
         self.entries: list[tuple[list[bytes], Done[BatchResult]]] = []
 
     def batch(
-        self, items: Sequence[BatchItem], done: Done[BatchResult], *, principal: None = None
+        self, items: Sequence[BatchItem], done: Done[BatchResult], **_conditions: object
     ) -> None:
         self.entries.append(([each.key for each in items], done))
 

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from kvstore.frontends.consul.registration import Registrar
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import node_key
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.unit.frontends.consul.api import serving
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 def body(node: str, id_: str = "web", output: str = "", **fields: Any) -> dict[str, Any]:
@@ -27,7 +28,9 @@ def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> li
     linearize = registry.node.linearize
 
     async def counted() -> None:
-        rounds.append(None)
+        # Background tasks of a new leader also read.
+        if "RequestHandler" in str(asyncio.current_task()):
+            rounds.append(None)
         await linearize()
 
     monkeypatch.setattr(registry.node, "linearize", counted)
@@ -51,7 +54,7 @@ async def test_writes_and_reads_per_request(
         assert await cost(body("n")) == (2, 0)
         assert await cost(body("n")) == (0, 0)
         assert await cost(body("n", NodeMeta={}, TaggedAddresses={})) == (0, 0)
-        assert await cost(body("n", "second")) == (1, 1)
+        assert await cost(body("n", "second")) == (1, 0)
         assert await cost(body("n", output="changed")) == (1, 0)
 
         await api.put("catalog/register", body("n", "long", "x" * (CHECK_OUTPUT_BYTES_MAX + 1)))
@@ -74,6 +77,40 @@ async def test_concurrent_registrations_share_entries(tmp_path: Path) -> None:
         for member in "abc":
             assert len(await api(member).get("catalog/nodes?consistent")) == 31
             assert len((await api(member).get("catalog/node/one?consistent"))["Services"]) == 12
+
+
+@on_leaping_loop
+async def test_a_deposed_leader_does_not_register_from_its_stale_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        world = api.opened.world
+        await api.put("catalog/register", body("n", "other"))
+        old = await world.leader()
+        (name,) = (name for name, each in world.registries.items() if each is old)
+        await old.catalog.catch_up()
+
+        # The old leader prepares the registration, and proposes it only after it was deposed.
+        prepared, released = asyncio.Event(), asyncio.Event()
+        put = Registrar._put
+
+        async def delayed(*args: Any) -> Any:
+            if not prepared.is_set():
+                prepared.set()
+                await released.wait()
+            return await put(*args)
+
+        monkeypatch.setattr(Registrar, "_put", delayed)
+        late = asyncio.ensure_future(api(name).put("catalog/register", body("n")))
+        await prepared.wait()
+        heir = await world.follower()
+        await old.node.move_leader(heir.node.member_id, 10)
+        other = next(each for each in "abc" if each != name)
+        renamed = {"Service": {"ID": "web", "Service": "former"}, "Check": None}
+        await api(other).put("catalog/register", body("n", **renamed))
+        released.set()
+        await late
+        assert list(await api.get("catalog/services?consistent")) == ["web"]
 
 
 @on_loop
