@@ -115,7 +115,7 @@ class EtcdCatalog(Catalog):
 
     def _put(self, service: int, instance: int) -> dict[str, str]:
         key = f"/skydns/consul/service/{name_of(service)}/i{instance}"
-        value = json.dumps({"host": self._address(service, instance), "port": PORT, "ttl": 30})
+        value = json.dumps({"host": self._address(service, instance), "port": PORT, "ttl": 3600})
         return {
             "key": base64.b64encode(key.encode()).decode(),
             "value": base64.b64encode(value.encode()).decode(),
