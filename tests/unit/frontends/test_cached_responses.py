@@ -27,6 +27,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.ui.app import WebUi
 from kvstore.model import names
+from kvstore.model.consul import instance_of
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
@@ -372,3 +373,23 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
         with mock.patch.object(service_rows, "json_item", wraps=service_rows.json_item) as render:
             assert await misses_of_reading_web() == 5
         assert render.call_count == 1
+
+
+@on_loop
+async def test_node_address_follows_an_instance_of_another_service(tmp_path: Path) -> None:
+    """A node without a record has the address that its first instance gives."""
+
+    async def node_address() -> str:
+        body, _ = await member.read("/v1/catalog/service/web")
+        return str(json.loads(body)[0]["Address"])
+
+    async with serving(tmp_path) as member:
+        db, web = (
+            instance_of({"Service": name}, "n1", address)
+            for name, address in (("db", "10.1.0.1"), ("web", "10.1.0.2"))
+        )
+        for instance in (db, web):
+            await member.put(names.instance_key(instance.name), encode(instance))
+        assert await node_address() == "10.1.0.1"
+        await member.delete(names.instance_key(db.name))
+        assert await node_address() == "10.1.0.2"
