@@ -11,7 +11,6 @@ from unittest.mock import patch
 from urllib.parse import quote
 
 from kvstore.frontends.consul.response import SharedBody
-from kvstore.model.consul import service_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from tests.unit.frontends.consul.api import json_of, serving
@@ -282,19 +281,19 @@ async def test_invalid_consul_extra_data_is_tolerated(tmp_path: Path) -> None:
 
 @on_loop
 async def test_indexing_error_in_one_instance_does_not_block_others(tmp_path: Path) -> None:
-    def visible(instance: Instance) -> Any:
-        assert instance.service != "odd"
-        return service_of(instance)
+    class Unreadable(dict[str, Any]):
+        def get(self, key: str, default: Any = None) -> Any:
+            assert key != "consul"
+            return default
 
     complaints: list[Any] = []
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         asyncio.get_running_loop().set_exception_handler(lambda _, data: complaints.append(data))
-        with patch("kvstore.frontends.consul.view.service_of", visible):
-            for name in ("odd", "pay"):
-                requested = Instance("default", name, "1", "10.0.0.3", {"http": 80})
-                await registry.service.register(requested, persistent=True)
-            assert await api.get("catalog/services") == {"pay": []}
+        for name, extra in (("odd", Unreadable(field=1)), ("pay", {})):
+            requested = Instance("default", name, "1", "10.0.0.3", {"http": 80}, extra=extra)
+            await registry.service.register(requested, persistent=True)
+        assert await api.get("catalog/services") == {"pay": []}
     assert len(complaints) == 1
 
 
