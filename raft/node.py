@@ -451,6 +451,18 @@ class RaftNode:
         return self._state.log.stable
 
     @property
+    def replicated_index(self) -> int:
+        """The last applied index that this node does not expect to send to another.
+
+        It is 0 on a learner, which relays entries without knowing who lacks them.
+        """
+        state = self._state
+        index = state.log.applied if state.is_voter else 0
+        for progress in state.progress.values():
+            index = min(index, progress.match)
+        return index
+
+    @property
     def conf(self) -> ConfState:
         """The current configuration, as of the last applied change."""
         return self._state.conf

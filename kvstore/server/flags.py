@@ -52,8 +52,8 @@ _MEMBER = (
         "snapshot-catchup-entries",
         INT,
         "5000",
-        "Number of applied entries (at most 64 MiB) to keep in memory for slow followers. Older "
-        "entries are read from disk.",
+        "Number of applied entries to keep in memory for slow followers: at most 64 MiB, or 2 MiB "
+        "while no follower needs them. Older entries are read from disk.",
         aliases=("experimental-snapshot-catchup-entries",),
     ),
     ignored(

@@ -328,6 +328,8 @@ def _members(params: Params, rng: Prng) -> None:
         params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
             (1_000, 50_000)
         )
+    if log.chance(1, 2):
+        params.bounds["kvstore.store.node.log_memory.REPLICATED_LOG_BYTES"] = 2_000
     sweep = rng.fork("sweep")
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.

@@ -275,3 +275,6 @@ class _History:
 
     def view(self) -> StateView:
         return self._machine.view()
+
+    def peek(self) -> StateView:
+        return self._machine.peek()

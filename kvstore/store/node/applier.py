@@ -6,9 +6,9 @@ together: the applied index and membership to Raft, results to proposers, events
 leases to the lessor. A partly applied batch is never visible.
 
 A small batch of single-key changes is *held* instead of being committed on its own (see `machine`).
-It counts as applied, and is flushed to the store with others at the next tick, on a read, or when
-enough changes have accumulated. etcd's backend batches commits for the same reason: a commit costs
-as much as the apply. Held changes that are lost in a crash are replayed from the log.
+It counts as applied, and is flushed to the store with others at the next tick, on a range read, or
+when enough changes have accumulated. etcd's backend batches commits for the same reason: a commit
+costs as much as the apply. Held changes that are lost in a crash are replayed from the log.
 
 A batch that turns out to be long (deleting a million keys takes seconds) is restarted in a
 transaction that commits in a thread, because the commit alone can take half a second. Proposers of

@@ -4,7 +4,8 @@ A write passes through several members, each of which would otherwise be asleep,
 CPU is slow, especially in a virtual machine. While the leader's log is written every millisecond or
 two, its loop therefore polls for events instead of blocking, and yields the CPU before each poll.
 Linux (haltpoll) and Seastar's reactor use the same technique. Followers do not poll: where members
-share CPUs, they would cost the leader more than they save.
+share CPUs, they would cost the leader more than they save. Nor does the leader poll when
+independent writes merely happen to be close, because it would mostly wait in vain.
 
 The loop does block while the WAL thread is writing, because polling would compete with that thread
 for the GIL. It also blocks when CPU time is scarce: under a cgroup CPU quota, and for a while after
@@ -19,7 +20,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from kvstore.store.node.limits import BUSY_POLL_BACKOFF_S, BUSY_POLL_WINDOW_S, CPU_CONTENTION_S
+from kvstore.store.node.limits import (
+    BUSY_POLL_BACKOFF_S,
+    BUSY_POLL_PENALTY,
+    BUSY_POLL_STREAK,
+    BUSY_POLL_WINDOW_S,
+    CPU_CONTENTION_S,
+)
 
 __all__ = ("BusyPolling", "cpu_quota", "has_cpu_quota")
 
@@ -47,15 +54,19 @@ class BusyPolling:
         self._loop = loop
         self._wal_idle = wal_idle
         self._wrote_at = 0.0
+        self._streak = 0
         self._backoff_until = 0.0
         self._polling = False
 
     def wrote(self) -> None:
-        """Records a WAL write, and starts polling if it closely followed the previous one."""
+        """Records a WAL write, and starts polling if the next one is likely to follow soon."""
         now = time.perf_counter()
-        consecutive = now - self._wrote_at < BUSY_POLL_WINDOW_S
+        if now - self._wrote_at < BUSY_POLL_WINDOW_S:
+            self._streak = min(self._streak + 1, 2 * BUSY_POLL_STREAK)
+        else:
+            self._streak = max(self._streak - BUSY_POLL_PENALTY, 0)
         self._wrote_at = now
-        if consecutive and not self._polling and now >= self._backoff_until:
+        if self._streak >= BUSY_POLL_STREAK and not self._polling and now >= self._backoff_until:
             self._polling = True
             self._loop.call_soon(self._poll)
 

@@ -578,3 +578,6 @@ class _History:
 
     def view(self) -> StateView:
         return self._machine().view()
+
+    def peek(self) -> StateView:
+        return self._machine().peek()

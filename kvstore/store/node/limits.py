@@ -52,7 +52,11 @@ LEARNER_ROUND_INTERVAL_S = 0.05
 """After a write, the leader replicates to this many learners at a time, at this interval."""
 
 BUSY_POLL_WINDOW_S = 0.002
-"""The loop busy-polls while WAL writes are closer together than this."""
+"""The loop busy-polls while nearly all WAL writes are closer together than this."""
+BUSY_POLL_STREAK = 8
+BUSY_POLL_PENALTY = 3
+"""The number of such writes after which polling starts, and the number that a longer gap cancels.
+Polling thus continues while about three quarters of the polls end with a write."""
 
 CPU_CONTENTION_S = 0.001
 BUSY_POLL_BACKOFF_S = 0.25
@@ -116,6 +120,9 @@ MAX_PINNED_VIEWS = 24
 MAX_PINNED_VIEWS_PER_CLIENT = MAX_PINNED_VIEWS // 2
 """The share of those that one client may hold, so that it cannot starve others."""
 
+UNPINNED_READS = 32
+"""The maximum number of short reads that run on held entries. More are worth a store commit."""
+
 READ_PIN_LIMIT_S = 30.0
 """The timeout of a running read, because its pinned view makes the store file grow."""
 
@@ -124,6 +131,8 @@ READ_RETRY_S = 0.5
 
 MAX_RAFT_LOG_BYTES = 64 * 1024**2
 """The maximum size of persisted entries kept in memory. Older ones are read back on demand."""
+REPLICATED_LOG_BYTES = 2 * 1024**2
+"""The size of the log in memory beyond which entries that no member needs are unloaded."""
 
 CONFIRMED_S = 0.1
 """The maximum time after a quorum confirmation during which a leader renews leases locally."""

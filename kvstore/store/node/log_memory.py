@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 
 from kvstore.base import faults
-from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES
+from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES, REPLICATED_LOG_BYTES
 from raft.limits import ENTRY_MEMORY_BYTES
 from raft.node import RaftNode
 
@@ -41,25 +41,32 @@ class LogMemory:
         """Unloads old entries.
 
         Unapplied entries and the last --snapshot-catchup-entries applied ones stay in memory, up to
-        MAX_RAFT_LOG_BYTES of persisted entries.
+        MAX_RAFT_LOG_BYTES of persisted entries. Beyond REPLICATED_LOG_BYTES, applied entries stay
+        only while another member may need them.
         """
         raft, batches = self._raft, self._batches
         stable = raft.stable_index
         target = raft.applied_index - self._catchup_entries
-        if self._bytes <= MAX_RAFT_LOG_BYTES:
-            # Unload in batches, because removing entries shifts the remaining ones.
-            if target - raft.first_index < max(1, self._catchup_entries // 10):
-                return
-        else:
-            excess = self._bytes - MAX_RAFT_LOG_BYTES * 3 // 4
-            for last, size_bytes in batches:
-                if excess <= 0 or last > stable:
-                    break
-                excess -= size_bytes
-                target = max(target, last)
+        if self._bytes > MAX_RAFT_LOG_BYTES:
+            target = max(target, self._last_beyond(MAX_RAFT_LOG_BYTES * 3 // 4, stable))
+        elif self._bytes > REPLICATED_LOG_BYTES and batches[0][0] <= raft.replicated_index:
+            unneeded = self._last_beyond(REPLICATED_LOG_BYTES * 3 // 4, raft.replicated_index)
+            target = max(target, unneeded)
+        elif target - raft.first_index < max(1, self._catchup_entries // 10):
+            return  # Unload in batches, because removing entries shifts the remaining ones.
         target = min(target, stable)
         while batches and batches[0][0] <= target:
             self._bytes -= batches.popleft()[1]
         raft.unload_log(target)
         if faults.maybe("log.forgotten"):
             raft.compact_log(min(target, raft.applied_index))
+
+    def _last_beyond(self, keep_bytes: int, max_index: int) -> int:
+        """Returns the index, at most `max_index`, to unload so that `keep_bytes` remain."""
+        excess, index = self._bytes - keep_bytes, 0
+        for last, size_bytes in self._batches:
+            if excess <= 0 or last > max_index:
+                break
+            excess -= size_bytes
+            index = last
+        return index

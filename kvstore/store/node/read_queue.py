@@ -24,6 +24,7 @@ from kvstore.store.node.limits import (
     MAX_WAITING_READS,
     READ_PIN_LIMIT_S,
     SLICE_S,
+    UNPINNED_READS,
 )
 from kvstore.store.statemachine import Job, Principal, StateMachine, StateView
 
@@ -182,6 +183,8 @@ class ReadJobs:
         Returns whether more work is pending.
         """
         began = self._clock()
+        if not self.paused and len(self._short) <= UNPINNED_READS and not self._long.length:
+            self._peek(began)
         if not self.paused and (
             self._short or (self._long.length and len(self._running) < MAX_PINNED_VIEWS)
         ):
@@ -189,6 +192,17 @@ class ReadJobs:
         if self._running:
             self._continue_one(began)
         return self.busy
+
+    def _peek(self, began: float) -> None:
+        """Runs the short reads without committing held batches, which would cost more than they do.
+
+        Each read gets its own view, because the callback of another may cause a commit.
+        """
+        for _ in range(len(self._short)):
+            machine = self._machine()
+            if not self._short or not machine.holds or self._clock() - began >= SLICE_S:
+                return
+            self._finish(machine.peek(), self._short.popleft())
 
     def _begin(self, began: float) -> None:
         """Starts at least one short and one long read, so that neither class starves."""

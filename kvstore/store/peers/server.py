@@ -358,7 +358,8 @@ class InboundConnection(FramedConnection):
     # ---- messages and RPCs -----------------------------------------------------------------
 
     def _messages(self, hello: Hello, fields: Sequence[Any]) -> None:
-        check_types(fields, list)
+        if len(fields) != 1 or type(fields[0]) is not list:
+            check_types(fields, list)  # This raises, and is too slow for every frame.
         messages: list[Message] = []
         for packed in fields[0]:
             message = from_wire(packed)

@@ -6,7 +6,8 @@
 
 Small batches may be *held*: they are applied to a transaction that stays open and take effect
 immediately, but many are committed to the store together later (`settle`). The store is brought up
-to date before it is read. After a crash, held batches are replayed from the log.
+to date before a view is pinned, whereas `peek` reads the open transaction. After a crash, held
+batches are replayed from the log.
 
 Raft, pending client requests, lease deadlines and watchers are handled elsewhere.
 """
@@ -93,6 +94,8 @@ class StateMachine:
             """The last compaction for which a sweep strategy was chosen."""
         finally:
             txn.close()
+        self._swept_for: int | None = None
+        """The last compaction that is known to be swept. It is cached, because every turn asks."""
         self._overwritten = Overwritten(self._state.revision)
         self._hashing: HistoryHash | None = None
         """The hash being computed before the next sweep (see `hashing`)."""
@@ -176,6 +179,18 @@ class StateMachine:
         return StateView(
             txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
         )
+
+    def peek(self) -> StateView:
+        """Like `view`, but does not commit the held batches.
+
+        The view is not pinned. It is valid only until the next call to this state machine.
+        """
+        txn, state = self._held, self._state
+        if txn is None:
+            return self.view()
+        assert self._open_batch is None, "a batch is only partly applied"
+        revision, compacted = state.revision, state.compact_revision
+        return StateView(txn, revision, compacted, self._counts, self._cache, state.auth, True)
 
     # Mutations
 
@@ -301,7 +316,10 @@ class StateMachine:
     @property
     def swept(self) -> bool:
         """Whether all versions made unreadable by the last compaction have been deleted."""
-        return not self._sweeping and self._sweep.target == self._state.compact_revision
+        revision = self._state.compact_revision
+        if self._swept_for != revision and not self._sweeping and self._sweep.target == revision:
+            self._swept_for = revision
+        return self._swept_for == revision
 
     @property
     def _sweeping(self) -> bool:

@@ -34,7 +34,8 @@ __all__ = ("Prediction", "predict", "keys_named")
 _SMALL_TXN_MAX: Final = 32
 """A transaction with at most this many compares or operations is fast in any state."""
 
-_WITHOUT_REVISION = frozenset(
+_TXN: Final = bytes((CommandKind.TXN,))
+_WITHOUT_REVISION: Final = frozenset(
     (
         CommandKind.LEASE_GRANT,
         CommandKind.LEASE_CHECKPOINT,
@@ -57,7 +58,7 @@ class Prediction(NamedTuple):
 
 def predict(entry: Entry, revision: int) -> Prediction | None:
     """Predicts the result of `entry` at `revision`. Returns None if it depends on the state."""
-    if entry.kind != EntryKind.NORMAL:
+    if entry.kind != EntryKind.NORMAL or entry.data[:1] == _TXN:
         return None
     command = decode(entry.data)
     if command is None:
@@ -104,14 +105,14 @@ def keys_named(entry: Entry) -> int:
 
 def _keys_in(request: TxnRequest) -> int:
     compares, success, failure = request.compare, request.success, request.failure
-    if max(len(compares), len(success), len(failure)) > _SMALL_TXN_MAX:
+    operations = max(len(success), len(failure))
+    if operations > _SMALL_TXN_MAX or len(compares) > _SMALL_TXN_MAX:
         return 0
-    for compare in compares:
+    # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
+    for compare in compares[:]:
         if compare.range_end:
             return 0
-    if _names_keys(success) and _names_keys(failure):
-        return max(len(success), len(failure), 1)
-    return 0
+    return max(operations, 1) if _names_keys(success[:] + failure[:]) else 0
 
 
 def _names_keys(ops: Sequence[RequestOp]) -> bool:

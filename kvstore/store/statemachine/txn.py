@@ -219,9 +219,10 @@ def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     if compare_result is None:
         return _write_txn(pending, request, None)
     ops = request.success if compare_result else request.failure
-    if len(ops) != 1 or not ops[0].HasField("request_put"):
+    op = ops[0] if len(ops) == 1 else None
+    if op is None or not op.HasField("request_put"):
         return _write_txn(pending, request, compare_result)
-    request_put = ops[0].request_put
+    request_put = op.request_put
     _check_put(pending, request_put)
     body = put(pending, request_put, pending.newest(request_put.key))
     if not pending.needs_response:
@@ -236,7 +237,7 @@ def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
     if len(compares) > SLICE_OPERATIONS:
         return None
     holds = True
-    for compare in compares:
+    for compare in compares[:]:
         if compare.range_end:
             return None
         if holds:

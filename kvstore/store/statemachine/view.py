@@ -64,7 +64,7 @@ _REVISION_KEY_BYTES: Final = 16
 class StateView:
     """The state at `revision`. Use it as a context manager and close it promptly."""
 
-    __slots__ = ("_cache", "_reader", "_txn", "auth", "compact_revision", "revision")
+    __slots__ = ("_borrowed", "_cache", "_reader", "_txn", "auth", "compact_revision", "revision")
 
     def __init__(
         self,
@@ -74,8 +74,11 @@ class StateView:
         counts: CountCache,
         cache: RangeCache,
         auth: AuthState = NO_USERS,
+        borrowed: bool = False,
     ) -> None:
+        """A `borrowed` transaction stays open when the view is closed."""
         self._txn = txn
+        self._borrowed = borrowed
         self._cache = cache
         self._reader = RangeReader(txn, revision, compact_revision, counts, cache)
         self.revision = revision
@@ -97,7 +100,8 @@ class StateView:
 
     def close(self) -> None:
         """Releases the pinned state. Idempotent."""
-        self._txn.close()
+        if not self._borrowed:
+            self._txn.close()
 
     # Authorization checks, called only while authentication is enabled.
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -44,6 +44,9 @@ from raft.terms import Terms
 from raft.types import EMPTY_HARD_STATE, Entry, Filed, HardState
 
 __all__ = ("RecoveredLog", "Wal", "WalBatch", "WalIdentity", "log_exists")
+
+_INTERRUPTED: Final = "an earlier operation was interrupted"
+_FAILED: Final = "an earlier operation failed: {}"
 
 
 class WalBatch(NamedTuple):
@@ -278,7 +281,9 @@ class Wal:
         """
         self._check_usable()
         assert batch.previous_crc == self._written_crc, "batches must be written in encoding order"
-        with self._fail_permanently():
+        # This is `_fail_permanently` without the overhead of a context manager.
+        self._unusable_reason = _INTERRUPTED
+        try:
             if batch.records:
                 if not self._writer.has_space(len(batch.records)):
                     self._begin_segment(batch)
@@ -287,6 +292,10 @@ class Wal:
                     self._index.add(self._writer.mark(first, at, len(batch.records), chain), last)
             if sync:
                 self._writer.sync()
+        except DiskError as error:
+            self._unusable_reason = _FAILED.format(error)
+            raise
+        self._unusable_reason = None
         self._written_crc = batch.crc
 
     def release(self, index: int) -> list[Callable[[], None]]:
@@ -340,11 +349,11 @@ class Wal:
     @contextmanager
     def _fail_permanently(self) -> Iterator[None]:
         """Makes all later operations fail if the block raises."""
-        self._unusable_reason = "an earlier operation was interrupted"
+        self._unusable_reason = _INTERRUPTED
         try:
             yield
         except DiskError as error:
-            self._unusable_reason = f"an earlier operation failed: {error}"
+            self._unusable_reason = _FAILED.format(error)
             raise
         self._unusable_reason = None
 

@@ -66,6 +66,7 @@ HEAD: Final = struct.Struct(">4sIIQQII")
 RECORD: Final = struct.Struct(">IBQQ")
 RECORD_OVERHEAD_BYTES: Final = RECORD.size + 4
 ZERO_SECTOR: Final = bytes(SECTOR_BYTES)
+_ZERO_RUN: Final = bytes(64)
 _SEGMENT_BYTES_MAX: Final = RECORD_BYTES_MAX + SEGMENT_BYTES
 """The maximum segment size: the default size plus one batch of maximum length."""
 
@@ -190,7 +191,9 @@ def build_batch(records: bytes, *, crc: int, seed: int, position: int, synced: i
     assert length <= RECORD_BYTES_MAX
     tail = (HEAD.size + length) % SECTOR_BYTES
     zero_sectors = 0
-    if ZERO_SECTOR in records or (tail and not records[-tail:].strip(b"\0")):
+    # Preparing the search for a whole sector takes longer than finding that there is no short run.
+    has_zeros = _ZERO_RUN in records and ZERO_SECTOR in records
+    if has_zeros or (tail and not records[-tail:].strip(b"\0")):
         zero_sectors = count_zero_sectors(records, HEAD.size)
     head = HEAD.pack(BATCH_MAGIC, length, zero_sectors, position, synced, crc, 0)[:-4]
     head += _extend(seed, head).to_bytes(4, "big")

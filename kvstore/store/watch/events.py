@@ -13,16 +13,18 @@ __all__ = ("PreviousValues", "SharedEvent")
 class PreviousValues:
     """Looks up previous values, opening a view of the store on first use."""
 
-    __slots__ = ("_history", "_view")
+    __slots__ = ("_history", "_pinned", "_view")
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, pinned: bool = True) -> None:
+        """Unless the view is `pinned`, it must be closed before anything else uses the store."""
         self._history = history
+        self._pinned = pinned
         self._view: HistoryView | None = None
 
     def view(self) -> HistoryView:
-        """Returns the pinned view that serves all lookups."""
+        """Returns the view that serves all lookups."""
         if self._view is None:
-            self._view = self._history.view()
+            self._view = self._history.view() if self._pinned else self._history.peek()
         return self._view
 
     def previous(self, change: KeyChange) -> bytes | None:

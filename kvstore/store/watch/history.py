@@ -66,3 +66,6 @@ class History(Protocol):
     def revision(self) -> int: ...
 
     def view(self) -> HistoryView: ...
+
+    def peek(self) -> HistoryView:
+        """Returns a cheaper view, which must be closed before anything else uses the store."""

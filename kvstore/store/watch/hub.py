@@ -101,7 +101,7 @@ class WatchHub:
         if changes and not self._live.interests():
             self._revision = max(self._revision, changes[-1].revision)
             return
-        previous = PreviousValues(self._history)
+        previous = PreviousValues(self._history, pinned=False)
         try:
             start = 0
             while start < len(changes):

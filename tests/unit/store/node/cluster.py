@@ -122,6 +122,9 @@ class Peer:
             def view(self) -> StateView:
                 return holder[0].machine.view()
 
+            def peek(self) -> StateView:
+                return holder[0].machine.peek()
+
         core = MemberCore(
             member_id=self.id,
             raft=raft,
@@ -141,7 +144,8 @@ class Peer:
 
     def _encode(self, hard_state: HardState | None, entries: Any) -> WalBatch:
         self._encoded = (hard_state, list(entries))
-        return WalBatch(b"", 0, 0, (0, 0), HardState(0, 0, 0))
+        records = bytes(sum(len(entry.data) for entry in entries))
+        return WalBatch(records, 0, 0, (0, 0), HardState(0, 0, 0))
 
     def work(self) -> bool:
         """Runs one turn of the driver. Returns whether anything happened."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,7 +13,12 @@ from typing import cast
 import pytest
 
 from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
-from kvstore.store.node.limits import BUSY_POLL_BACKOFF_S, BUSY_POLL_WINDOW_S, CPU_CONTENTION_S
+from kvstore.store.node.limits import (
+    BUSY_POLL_BACKOFF_S,
+    BUSY_POLL_STREAK,
+    BUSY_POLL_WINDOW_S,
+    CPU_CONTENTION_S,
+)
 
 
 class _Loop:
@@ -47,6 +53,22 @@ def test_loop_polls_briefly_after_consecutive_writes(
     assert time.perf_counter() - last >= BUSY_POLL_WINDOW_S
 
 
+@pytest.mark.parametrize(("close_share", "low", "high"), [(0.4, 0, 0.01), (0.95, 0.95, 1)])
+def test_loop_polls_only_if_most_writes_are_close(
+    monkeypatch: pytest.MonkeyPatch, close_share: float, low: float, high: float
+) -> None:
+    now, polls, rng, loop = 100.0, 0, random.Random(1), _Loop()
+    monkeypatch.setattr(time, "perf_counter", lambda: now)
+    polling = BusyPolling(cast("asyncio.AbstractEventLoop", loop), lambda: False)
+    for _ in range(1_000):
+        now += BUSY_POLL_WINDOW_S * (0.5 if rng.random() < close_share else 2)
+        polling.wrote()
+        if loop.calls:
+            polls += 1
+            loop.calls.pop()()
+    assert low <= polls / 1_000 <= high
+
+
 def test_loop_does_not_poll_during_a_wal_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_yield", lambda: None)
     loop = _Loop()
@@ -75,21 +97,21 @@ def test_polling_backs_off_when_another_process_keeps_the_cpu(
     loop = _Loop()
     polling = BusyPolling(cast("asyncio.AbstractEventLoop", loop), lambda: True)
 
-    def write_twice() -> bool:
-        polling.wrote()
-        polling.wrote()
+    def write_burst() -> bool:
+        for _ in range(BUSY_POLL_STREAK + 1):
+            polling.wrote()
         return bool(loop.calls)
 
-    assert write_twice()
+    assert write_burst()
     taken_s = CPU_CONTENTION_S / 2
     loop.calls.pop()()
     assert loop.calls, "the CPU was returned quickly"
     taken_s = CPU_CONTENTION_S * 2
     loop.calls.pop()()
     assert not loop.calls
-    assert not write_twice()
+    assert not write_burst()
     now += BUSY_POLL_BACKOFF_S
-    assert write_twice()
+    assert write_burst()
 
 
 @pytest.mark.parametrize(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES
+from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES, REPLICATED_LOG_BYTES
 from kvstore.store.node.log_memory import LogMemory
 from raft.config import Config
 from raft.node import RaftNode
 from raft.types import ConfState, Entry, HardState
+from tests.unit.store.node.cluster import Cluster
 
 
 def test_unapplied_entries_are_evicted_above_the_size_limit() -> None:
@@ -26,3 +27,30 @@ def test_unapplied_entries_are_evicted_above_the_size_limit() -> None:
     memory.trim()
     assert 20 < raft.first_index <= 30
     assert raft.floor_index == 0
+
+
+def test_applied_entries_stay_in_memory_only_for_a_lagging_follower() -> None:
+    cluster = Cluster(catchup=5_000)
+    leader = cluster.elect()
+    lagging, current = (peer for peer in cluster.peers.values() if peer is not leader)
+
+    def write(count: int) -> None:
+        for _ in range(count):
+            cluster.put(leader, b"k", bytes(REPLICATED_LOG_BYTES // 8))
+            cluster.settle()
+
+    def in_memory(raft: RaftNode) -> int:
+        return raft.last_index - raft.first_index + 1
+
+    write(20)
+    assert all(4 <= in_memory(peer.core.raft) <= 8 for peer in cluster.peers.values())
+    cluster.isolate(lagging.id)
+    write(20)
+    assert in_memory(leader.core.raft) == 20
+    assert in_memory(current.core.raft) <= 8
+    cluster.heal()
+    cluster.tick(2)
+    write(1)
+    assert lagging.core.machine.revision == leader.core.machine.revision
+    assert in_memory(leader.core.raft) <= 8
+    assert cluster.snapshots_sent == 0

@@ -68,6 +68,9 @@ class ModelHistory:
     def view(self) -> ModelView:
         return ModelView(self)
 
+    def peek(self) -> ModelView:
+        return self.view()
+
     def commit(self, *operations: tuple[bytes, bytes | None]) -> list[Change]:
         """Commits one revision. (key, value) is a put, and (key, None) deletes the key if
         present."""

@@ -1,0 +1,68 @@
+"""Tests that watch events and short reads see held entries without committing them."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+from kvstore.errors import EtcdError
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
+from kvstore.store.node.limits import UNPINNED_READS
+from kvstore.store.node.read_queue import Read, ReadJobs
+from kvstore.store.statemachine import CommandKind
+from tests.unit.store.node.cluster import Cluster
+from tests.unit.store.statemachine.kit import Bench, finish
+from tests.unit.store.statemachine.stores import open_store
+from tests.unit.store.watch.model import create, take
+
+
+def test_previous_values_are_read_from_held_entries() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    stream = leader.core.hub.open(lambda: None)
+    stream.request(create(b"k", prev_kv=True))
+    for value in (b"1", b"2"):
+        cluster.put(leader, b"k", value)
+        cluster.settle()
+    cluster.command(leader, CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
+    cluster.settle()
+    events = [event for response in take(stream) for event in response.events]
+    assert [event.prev_kv.value for event in events] == [b"", b"1", b"2"]
+    assert leader.core.machine.holds
+
+
+def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path) -> None:
+    bench, rng = Bench(open_store("lmdb", tmp_path / "db")), random.Random(3)
+    jobs = ReadJobs(lambda: bench.machine, lambda: 0.0)
+    model: dict[bytes, bytes] = {}
+    answers: list[tuple[bytes, bytes | None]] = []
+
+    def read(key: bytes, commits: bool) -> None:
+        def done(result: Any, _error: EtcdError | None) -> None:
+            pairs = RangeResponse.FromString(result.body).kvs
+            answers.append((key, pairs[0].value if pairs else None))
+            if commits:
+                bench.machine.settle()
+
+        jobs.add(Read(lambda view: view.range(RangeRequest(key=key)), done, short=True))
+
+    for step in range(200):
+        key = b"%d" % rng.randrange(5)
+        if rng.random() < 0.3:
+            model.pop(key, None)
+            entry = bench.entry(DeleteRangeRequest(key=key))
+        else:
+            model[key] = b"%d" % step
+            entry = bench.entry(PutRequest(key=key, value=model[key]))
+        finish(bench.machine.begin([entry], hold=True))
+        count, commits = rng.choice((1, 3, 3, UNPINNED_READS + 1)), rng.random() < 0.2
+        keys = [b"%d" % rng.randrange(5) for _ in range(count)]
+        for each in keys:
+            read(each, commits)
+        assert not jobs.step()
+        assert answers == [(each, model.get(each)) for each in keys]
+        assert bench.machine.holds == (not commits and count <= UNPINNED_READS)
+        answers.clear()
+    bench.machine.settle()
+    bench.store.close()
