@@ -41,6 +41,7 @@ __all__ = (
     "TCP_CONNECTIONS_MAX",
     "TCP_IDLE_S",
     "TIME_SLICE_S",
+    "UDP_BATCH_MAX",
     "UDP_BYTES_MAX",
     "UDP_BYTES_PLAIN",
     "UNPARSED_MAX",
@@ -68,6 +69,8 @@ UDP_BYTES_MAX: Final = 4096
 """Maximum UDP response size for clients that advertise it (RFC 6891). Such responses may be
 fragmented. Clients that cannot handle fragments advertise less; 1232 bytes avoids fragmentation."""
 TCP_BYTES_MAX: Final = 65_535
+UDP_BATCH_MAX: Final = 12
+"""Maximum number of queries that are read before their responses are sent."""
 
 ANSWER_INSTANCES_MAX: Final = 1_000
 """Maximum number of instances per answer. Larger services return a different subset each time an

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -37,8 +37,8 @@ class DnsCounters:
     """Plain counters, which add less than a microsecond to a query."""
 
     def __init__(self) -> None:
-        self.types: Counter[int] = Counter()
-        self.rcodes: Counter[int] = Counter()
+        self.types: dict[int, int] = defaultdict(int)
+        self.rcodes: dict[int, int] = defaultdict(int)
         self.hits = 0
         """Responses served from the cache."""
         self.truncated = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dns.rcode import Rcode
 from dns.rdataclass import RdataClass
@@ -58,7 +58,7 @@ _FIXED = frozenset(
 """Name kinds whose answers never change. Resolvers that append search domains query them
 constantly."""
 _REVERSE_KINDS = (NameKind.REVERSE, NameKind.NODE)
-_ALWAYS = -1
+_ALWAYS: Final = -1
 """Revision of a cache entry that is always valid."""
 
 
@@ -84,7 +84,7 @@ class Responder:
     def __init__(
         self,
         settings: DnsSettings,
-        catalog: Catalog,
+        catalog: Catalog | Any,  # the compiled build would otherwise reject a fake catalog
         run: Run,
         counts: DnsCounters,
         queries: PreparedQueries | None = None,
@@ -150,7 +150,7 @@ class Responder:
         """
         # A repeated query is not parsed. Only valid questions are cached, so a match proves that
         # the name ends at the first zero byte.
-        end = message.find(0, 12) + 5
+        end = max(message.find(0, 12) + 5, 12)
         question = message[12:end]
         encoded = self._cached(question.lower())
         form = None if encoded is None else self._forms.find(message, end)

@@ -14,7 +14,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
-from kvstore.frontends.dns.limits import QUERY_BYTES_MAX
+from kvstore.frontends.dns.limits import QUERY_BYTES_MAX, UDP_BATCH_MAX
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Deferred, Responder
 from kvstore.frontends.dns.time_budget import Scheduler
@@ -65,31 +65,46 @@ class UdpEndpoint:
         if self._paused:
             self._paused = False
             self._loop.add_reader(self.socket, self._readable)
-        sock, respond, observe = self.socket, self._responder.respond, self._counts.observe_latency
+        while self._process_batch(deadline):
+            if perf_counter() >= deadline:
+                return True
+        return False
+
+    def _process_batch(self, deadline: float) -> bool:
+        """Answers a few datagrams and then sends the responses together, which wakes a busy client
+        less often. Returns False if there are no more."""
         ancillary: list[Any] = []
-        now = perf_counter()
-        while True:
+        responses: list[tuple[bytes, list[Any], Any, float]] = []
+        has_more = True
+        read_at = perf_counter()
+        for _ in range(UDP_BATCH_MAX):
             try:
                 if self._is_wildcard:
                     # The response must come from the address that received the query.
-                    message, ancillary, _, sender = sock.recvmsg(QUERY_BYTES_MAX, _ANCILLARY_BYTES)
+                    received = self.socket.recvmsg(QUERY_BYTES_MAX, _ANCILLARY_BYTES)
+                    message, ancillary, sender = received[0], received[1], received[3]
                 else:
-                    message, sender = sock.recvfrom(QUERY_BYTES_MAX)
+                    message, sender = self.socket.recvfrom(QUERY_BYTES_MAX)
             except OSError:
-                return False
+                has_more = False
+                break
             try:
-                response = respond(message, udp=True, client=sender[0])
+                response = self._responder.respond(message, udp=True, client=sender[0])
                 if isinstance(response, bytes):
-                    self._send(response, ancillary, sender)
+                    responses.append((response, ancillary, sender, read_at))
                 elif response is not None:
                     self._defer(response, message, ancillary, sender)
             except Exception:
                 self._counts.drops["error"] += 1
                 _LOG.exception("cannot process DNS query; please report this bug")
-            previous, now = now, perf_counter()
-            observe(now - previous)
-            if now >= deadline:
-                return True
+            read_at = perf_counter()
+            if read_at >= deadline:
+                break
+        observe = self._counts.observe_latency
+        for data, ancillary, sender, read_at in responses:
+            self._send(data, ancillary, sender)
+            observe(perf_counter() - read_at)
+        return has_more
 
     def _send(self, response: bytes, ancillary: list[Any], sender: Any) -> None:
         try:

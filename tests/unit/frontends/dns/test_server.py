@@ -263,7 +263,9 @@ async def test_flood_cannot_exceed_its_share_of_a_busy_event_loop() -> None:
 @on_loop
 async def test_internal_error_drops_only_one_query() -> None:
     async with serve_dns(many(1)) as client:
-        with patch.object(client.server.responder, "respond", side_effect=ZeroDivisionError):
+        with patch.object(
+            client.server.responder._answers, "answer", side_effect=ZeroDivisionError
+        ):
             request = dns.message.make_query(NAME, "A")
             with pytest.raises(dns.exception.Timeout):
                 await dns.asyncquery.udp(request, client.host, timeout=0.2, port=client.port)
