@@ -26,16 +26,18 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/store/storage": "lmdb_txn checksummed wal_growth wal wal_format wal_writer",
+    "kvstore/store/storage": (
+        "lmdb_txn checksummed fault_points wal_growth wal wal_format wal_index wal_writer"
+    ),
     "kvstore/store/statemachine": (
         "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
         "leases key_counts machine mvcc overwritten range_cache ranges results tables txn view "
         "wire"
     ),
     "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
-    "kvstore/store/watch": "hub",
+    "kvstore/store/watch": "events hub index ranges",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
-    "lease_clock lease_deadlines loop lost_leader member peer_rpc proposals read_index "
+    "lease_clock lease_deadlines log_memory loop lost_leader member peer_rpc proposals read_index "
     "read_queue stages threads deferred_replication work",
     "kvstore/store/peers": "connection dialer channel link network outbox server "
     "snapshot_transfer window wire",
