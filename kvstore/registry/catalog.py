@@ -75,8 +75,9 @@ class Catalog:
         self.gateway_callbacks: list[Callable[[Sequence[bytes] | None], None]] = []
         """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
         have changed."""
-        self.consul_callbacks: list[Callable[[Sequence[Change] | None], None]] = []
-        """Callbacks for changes to `consul_keys`. None means that any key may have changed."""
+        self.consul_callbacks: list[Callable[[Mapping[bytes, int] | None], None]] = []
+        """Callbacks for changes to `consul_keys`. They receive the revision of each changed key, or
+        None if any key may have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.responses: Final = ResponseCache()
         """Cached responses of all read APIs. A change invalidates them as it is applied."""
@@ -277,7 +278,7 @@ class Catalog:
         for callback in self.gateway_callbacks:
             callback(keys)
 
-    def _notify_consul(self, changes: Sequence[Change] | None) -> None:
+    def _notify_consul(self, changes: Mapping[bytes, int] | None) -> None:
         for callback in self.consul_callbacks:
             callback(changes)
 
@@ -337,7 +338,7 @@ class Catalog:
                 view.close()
         if self.consul_callbacks and len(deltas) < len(changes):
             prefix = names.CONSUL_CATALOG_PREFIX
-            self._notify_consul([each for each in changes if each.key.startswith(prefix)])
+            self._notify_consul({c.key: c.revision for c in changes if c.key.startswith(prefix)})
         if deltas:
             self._notify(deltas)
         if self._content.documents.revision != documents_revision:

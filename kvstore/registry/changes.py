@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.node.users import Principal
 
-__all__ = ("InstanceUpdate", "WriteBatcher", "Writer", "is_applied")
+__all__ = ("InstanceUpdate", "WriteBatcher", "Writer")
 
 InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
@@ -100,13 +100,13 @@ class Writer:
         note_key(item.key)
         try:
             revision, outcome = await self.batcher.submit(item)
-            return revision if is_applied(outcome) else 0
+            return revision if _applied(outcome) else 0
         except EtcdError as error:
             if error != NO_SPACE or not self._may_use_reserve((item,)):
                 raise
             detach(error)
         revision, outcomes = await self._submit_to_reserve((item,))
-        return revision if is_applied(outcomes[0]) else 0
+        return revision if _applied(outcomes[0]) else 0
 
     def _may_use_reserve(self, items: Sequence[BatchItem]) -> bool:
         return all(is_health_change(self._catalog, item) for item in items)
@@ -127,7 +127,7 @@ class Writer:
         delete = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
         create = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
         revision, outcomes = await self.submit((delete, create))
-        return revision if all(map(is_applied, outcomes)) else 0
+        return revision if all(map(_applied, outcomes)) else 0
 
     async def change_one(self, name: InstanceName, change: InstanceUpdate) -> CatalogEntry:
         """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
@@ -193,7 +193,7 @@ class Writer:
         if items:
             revision, outcomes = await self.submit(items)
             for entry, item, outcome in zip(entries, items, outcomes, strict=True):
-                if is_applied(outcome):
+                if _applied(outcome):
                     done[entry.name] = CatalogEntry(
                         entry.name, item.value, revision, entry.lease, entry.created
                     )
@@ -202,7 +202,7 @@ class Writer:
         return list(todo[taken:])
 
 
-def is_applied(outcome: BatchOutcome) -> bool:
+def _applied(outcome: BatchOutcome) -> bool:
     """Returns True if an item was applied and False after a conflict. Raises if a retry cannot
     succeed."""
     match outcome.failure:
@@ -254,6 +254,13 @@ class WriteBatcher:
             else:
                 self._send_handle = loop.call_soon(self._send)
         return await waiting.future
+
+    async def compare_and_swap(self, key: bytes, revision: int, value: bytes | None) -> bool:
+        """Puts a key, or deletes it if `value` is None. Returns False unless its mod revision was
+        `revision`, which is 0 for a missing key."""
+        action = BatchAction.DELETE if value is None else BatchAction.PUT_KEEP
+        _, outcome = await self.submit(BatchItem(key, revision, action, value or b""))
+        return _applied(outcome)
 
     def _on_entry_done(self) -> None:
         """Records that an entry completed. If it was the last in flight, sends the queued changes

@@ -186,7 +186,7 @@ def _script_check(
     request = _parse_check({**others, "Timeout": timeout_s}, service)
     assert request.probe is not None
     probe = validate(replace(request.probe, probe=CommandProbe(argv)))
-    return replace(request, definition=replace(request.definition, kind="script"), probe=probe)
+    return request._replace(definition=request.definition._replace(kind="script"), probe=probe)
 
 
 def _service_config(

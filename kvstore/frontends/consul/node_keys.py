@@ -12,7 +12,7 @@ iteration, and `wait_ready` waits for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
@@ -27,12 +27,11 @@ from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import permit_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import StoredKey
-from kvstore.registry.changes import WriteBatcher, is_applied
+from kvstore.registry.changes import WriteBatcher
 from kvstore.registry.errors import CONTENDED
 from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem, Change
 
 __all__ = ("NodeUpdate", "NodeKeys", "NodeCallback")
 
@@ -108,14 +107,13 @@ class NodeKeys:
         finally:
             self._catalog.consul_callbacks.remove(self._changed)
 
-    def _changed(self, changes: Sequence[Change] | None) -> None:
+    def _changed(self, changes: Mapping[bytes, int] | None) -> None:
         """Queues changed keys for parsing. None means that any key may have changed."""
         if changes is None:
             keys = self._revisions.keys() | self._catalog.consul_keys.keys()
             self._pending = dict.fromkeys(keys, self._catalog.revision)
         else:
-            for change in changes:
-                self._pending[change.key] = change.revision
+            self._pending.update(changes)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -198,18 +196,14 @@ class NodeKeys:
         self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher
     ) -> bool:
         """Replaces a node's record. Returns False if it is no longer `before`."""
-        expected = before.revision if before is not None else ABSENT
-        if after is None:
-            item = BatchItem(key, expected, BatchAction.DELETE)
-        else:
-            item = BatchItem(key, expected, BatchAction.PUT_KEEP, after.encode())
+        expected = before.revision if before is not None else 0
         try:
-            return is_applied((await batcher.submit(item))[1])
+            return await batcher.compare_and_swap(key, expected, after.encode() if after else None)
         except EtcdError as error:
             if error != NO_SPACE or after is None or not _is_health_change(before, after):
                 raise
             detach(error)
-        return bool(await put_in_reserve(self._member, key, item.value, expected))
+        return bool(await put_in_reserve(self._member, key, after.encode(), expected))
 
     # ---- TTL checks ------------------------------------------------------------------------
 
