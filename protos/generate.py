@@ -1,9 +1,10 @@
 """Generates kvstore/pb from the .proto files in this directory. With `--check`, only verifies that
 it is up to date.
 
-protoc's output is changed in two ways. Imports are made absolute, so that the modules work inside a
+protoc's output is changed in three ways. Imports are made absolute, so that the modules work in a
 package. Descriptors are registered in a private DescriptorPool, because in the default pool a
 second etcd client in the same process (`import aetcd`) would fail with "duplicate symbol".
+Classes are built by `kvstore.pb.pool`, which is faster to import than protobuf's builder.
 """
 
 import argparse
@@ -32,8 +33,18 @@ def compile_protos(out: Path) -> None:
 
 
 def adapt(text: str) -> str:
-    """Rewrites a generated module to use absolute imports and the private descriptor pool."""
+    """Rewrites a generated module to use absolute imports and `kvstore.pb.pool`."""
     text = re.sub(r"^import (\w+_pb2) as", r"from kvstore.pb import \1 as", text, flags=re.M)
+    if "_builder." in text:
+        text = re.sub(
+            r"^(from .* as (_descriptor|_symbol_database|_builder)|_sym_db = .*"
+            r"|_builder.BuildMessageAndEnumDescriptors.*)\n",
+            "",
+            text,
+            flags=re.M,
+        )
+        text = text.replace("_builder.BuildTopDescriptorsAndMessages", "_descriptor_pool.build")
+        text = text.replace("not _descriptor._USE_C_DESCRIPTORS", "_descriptor_pool.PURE_PYTHON")
     return text.replace(
         "from google.protobuf import descriptor_pool as _descriptor_pool",
         "from kvstore.pb import pool as _descriptor_pool",

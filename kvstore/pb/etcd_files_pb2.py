@@ -4,11 +4,8 @@
 # source: etcd_files.proto
 # Protobuf Python Version: 6.30.0
 """Generated protocol buffer code."""
-from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
-from google.protobuf import symbol_database as _symbol_database
-from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     6,
@@ -19,7 +16,6 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 )
 # @@protoc_insertion_point(imports)
 
-_sym_db = _symbol_database.Default()
 
 
 
@@ -27,9 +23,8 @@ _sym_db = _symbol_database.Default()
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10\x65tcd_files.proto\x12\x15kvstore.etcd_files.v1\"7\n\x05Lease\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x0b\n\x03TTL\x18\x02 \x01(\x03\x12\x15\n\rremaining_TTL\x18\x03 \x01(\x03\"4\n\tLogRecord\x12\x0c\n\x04type\x18\x01 \x01(\x03\x12\x0b\n\x03\x63rc\x18\x02 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"@\n\x05\x45ntry\x12\x0c\n\x04type\x18\x01 \x01(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"7\n\tHardState\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0c\n\x04vote\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\"\x91\x06\n\x07Request\x12\x0b\n\x03old\x18\x02 \x01(\x0c\x12\x10\n\x03put\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12\x19\n\x0c\x64\x65lete_range\x18\x05 \x01(\x0cH\x01\x88\x01\x01\x12\x10\n\x03txn\x18\x06 \x01(\x0cH\x02\x88\x01\x01\x12\x17\n\ncompaction\x18\x07 \x01(\x0cH\x03\x88\x01\x01\x12\x18\n\x0blease_grant\x18\x08 \x01(\x0cH\x04\x88\x01\x01\x12\x19\n\x0clease_revoke\x18\t \x01(\x0cH\x05\x88\x01\x01\x12\x19\n\x0b\x61uth_enable\x18\xe8\x07 \x01(\x0cH\x06\x88\x01\x01\x12\x1a\n\x0c\x61uth_disable\x18\xf3\x07 \x01(\x0cH\x07\x88\x01\x01\x12\x16\n\x08user_add\x18\xcc\x08 \x01(\x0cH\x08\x88\x01\x01\x12\x19\n\x0buser_delete\x18\xcd\x08 \x01(\x0cH\t\x88\x01\x01\x12\"\n\x14user_change_password\x18\xcf\x08 \x01(\x0cH\n\x88\x01\x01\x12\x1d\n\x0fuser_grant_role\x18\xd0\x08 \x01(\x0cH\x0b\x88\x01\x01\x12\x1e\n\x10user_revoke_role\x18\xd1\x08 \x01(\x0cH\x0c\x88\x01\x01\x12\x16\n\x08role_add\x18\xb0\t \x01(\x0cH\r\x88\x01\x01\x12\x19\n\x0brole_delete\x18\xb1\t \x01(\x0cH\x0e\x88\x01\x01\x12#\n\x15role_grant_permission\x18\xb3\t \x01(\x0cH\x0f\x88\x01\x01\x12$\n\x16role_revoke_permission\x18\xb4\t \x01(\x0cH\x10\x88\x01\x01\x42\x06\n\x04_putB\x0f\n\r_delete_rangeB\x06\n\x04_txnB\r\n\x0b_compactionB\x0e\n\x0c_lease_grantB\x0f\n\r_lease_revokeB\x0e\n\x0c_auth_enableB\x0f\n\r_auth_disableB\x0b\n\t_user_addB\x0e\n\x0c_user_deleteB\x17\n\x15_user_change_passwordB\x12\n\x10_user_grant_roleB\x13\n\x11_user_revoke_roleB\x0b\n\t_role_addB\x0e\n\x0c_role_deleteB\x18\n\x16_role_grant_permissionB\x19\n\x17_role_revoke_permissionb\x06proto3')
 
 _globals = globals()
-_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'etcd_files_pb2', _globals)
-if not _descriptor._USE_C_DESCRIPTORS:
+_descriptor_pool.build(DESCRIPTOR, 'etcd_files_pb2', _globals)
+if _descriptor_pool.PURE_PYTHON:
   DESCRIPTOR._loaded_options = None
   _globals['_LEASE']._serialized_start=43
   _globals['_LEASE']._serialized_end=98
