@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Mapping
@@ -49,6 +48,8 @@ class BadValueError(ValueError):
 
 def json_object(text: str | bytes) -> dict[str, Any]:
     """Parses an untrusted JSON object. Returns an empty dict for any other input."""
+    import json  # the CLI imports this module on every start
+
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):

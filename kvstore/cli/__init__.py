@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
+
+# Imports allocate many objects but no garbage. With the default threshold, collection would take a
+# tenth of the startup time.
+if os.path.basename(sys.argv[0]) == "kvstore":
+    gc.set_threshold(50_000)
 
 # Restore the default SIGINT action before any other import, so that Ctrl-C exits immediately
 # without a traceback. Commands that need cleanup opt in to KeyboardInterrupt. Applications that

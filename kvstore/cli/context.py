@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -15,6 +16,7 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.printers import FORMATS, Printer
 
 if TYPE_CHECKING:
+    from kvstore.cli.direct.client import DirectClient
     from kvstore.client.aio import AsyncClient
     from kvstore.client.blocking import Client
     from kvstore.client.call import Unary
@@ -40,6 +42,7 @@ class Session:
         output formats."""
         self._values = values
         self._client: Client | None = None
+        self._direct: DirectClient | None = None
         output_format = values["write_out"]
         if output_format not in FORMATS + extra_formats:
             formats = ", ".join(FORMATS + extra_formats)
@@ -60,6 +63,8 @@ class Session:
         return self
 
     def __exit__(self, *failure: object) -> None:
+        if self._direct is not None:
+            self._direct.close()
         if self._client is not None:
             self._client.close()
 
@@ -159,11 +164,23 @@ class Session:
 
     def call(self, operation: Unary[Any], *, timeout_s: float | None = None) -> Any:
         """Calls an RPC and returns the raw protobuf response, for the printers."""
-        return self.client.call(
-            operation._replace(
-                convert=lambda response: response,
-                timeout_s=self.timeout_s if timeout_s is None else timeout_s,
-            )
+        return self.client.call(self._raw(operation, timeout_s))
+
+    def call_once(self, operation: Unary[Any], *, timeout_s: float | None = None) -> Any:
+        """Like `call`, for a command's only request. Avoids importing grpcio if possible."""
+        from kvstore.cli.direct.client import DirectClient, is_supported
+
+        if self._client is not None or not is_supported(self._values):
+            return self.call(operation, timeout_s=timeout_s)
+        if self._direct is None:
+            gc.freeze()  # as after importing the command
+            self._direct = DirectClient(self.endpoints, **self._arguments())
+        return self._direct.call(self._raw(operation, timeout_s))
+
+    def _raw(self, operation: Unary[Any], timeout_s: float | None) -> Unary[Any]:
+        return operation._replace(
+            convert=lambda response: response,
+            timeout_s=self.timeout_s if timeout_s is None else timeout_s,
         )
 
     @cached_property

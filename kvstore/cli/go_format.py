@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import base64
-import json
+import binascii
 import math
 from collections.abc import Callable
 from typing import Any
@@ -82,13 +81,15 @@ def size(size_bytes: int) -> str:
 def to_json(value: Any) -> str:
     """Encodes compact JSON like Go's encoding/json, with bytes in base64 and HTML characters
     escaped."""
+    import json
+
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=_base64)
     return text.translate(_HTML)
 
 
 def _base64(value: Any) -> str:
     assert isinstance(value, bytes), value
-    return base64.b64encode(value).decode()
+    return binascii.b2a_base64(value, newline=False).decode()
 
 
 def message_fields(message: Any) -> dict[str, Any]:

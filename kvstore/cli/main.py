@@ -18,8 +18,6 @@ from kvstore.cli.options import (
     no_such_command,
     with_exit_code,
 )
-from kvstore.server.exits import ExitCode
-from kvstore.server.versions import version_text
 
 __all__ = ("LazyGroup", "cli", "main")
 
@@ -56,7 +54,7 @@ class LazyGroup(click.Group):
         if explicit and name is not None and COMMANDS[name].section == SERVER:
             flag = min(explicit).replace("_", "-")
             error = click.UsageError(f"--{flag} does not apply to `kvstore {name}`", ctx)
-            raise with_exit_code(error, ExitCode.USAGE)
+            raise with_exit_code(error, _server_usage_code())
         return name, command, rest
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -72,7 +70,7 @@ class LazyGroup(click.Group):
         except click.UsageError as error:
             entry = COMMANDS.get(ctx.invoked_subcommand or "")
             is_server_command = entry is not None and entry.section == SERVER
-            code = ExitCode.USAGE if is_server_command else BAD_ARGS
+            code = _server_usage_code() if is_server_command else BAD_ARGS
             command = error.ctx.command if error.ctx is not None else None
             raise with_exit_code(error, getattr(command, "usage_exit_code", code)) from None
 
@@ -87,8 +85,16 @@ class LazyGroup(click.Group):
                 formatter.write_dl(rows)
 
 
+def _server_usage_code() -> int:
+    from kvstore.server.exits import ExitCode
+
+    return ExitCode.USAGE
+
+
 def _print_version(ctx: click.Context, _parameter: click.Parameter, requested: bool) -> None:
     if requested:
+        from kvstore.server.versions import version_text
+
         click.echo(version_text())
         ctx.exit()
 
@@ -113,9 +119,7 @@ def cli() -> None:
 
 def main() -> None:
     """Runs the CLI. This is the console script's entry point."""
-    # Imports allocate many objects but no garbage. With the default threshold, collection would
-    # take a tenth of the startup time.
-    gc.set_threshold(50_000)
+    gc.set_threshold(50_000)  # see the package's `__init__`
     cli(prog_name="kvstore")
 
 

@@ -7,7 +7,6 @@ and `=false`, and `-w=json` is equivalent to `-wjson`.
 from __future__ import annotations
 
 import copy
-import difflib
 import signal
 import threading
 from collections.abc import Iterable, Mapping, Sequence
@@ -63,6 +62,8 @@ def no_such_command(name: str, candidates: Iterable[str], ctx: click.Context) ->
 
 
 def _suggestion(name: str, candidates: Iterable[str]) -> str:
+    import difflib
+
     # Ignore leading dashes, which would make all options look similar.
     word, by_word = name.lstrip("-"), {each.lstrip("-"): each for each in candidates}
     close = (

@@ -36,12 +36,12 @@ from kvstore.client.limits import (
 from kvstore.client.logins import Login, Secret
 from kvstore.client.retry import Attempts, backoff_s, blames_endpoint
 from kvstore.client.tls import Pem, Tls
-from kvstore.client.values import MembersResult
 from kvstore.client.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from kvstore.client.insecure_tls import Tunnels
     from kvstore.client.tls_diagnostics import TlsDiagnosis
+    from kvstore.client.values import MembersResult
 
 __all__ = (
     "ClientBase",
@@ -166,12 +166,11 @@ class ConnectionBase(ABC):
 
     def failure(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
         """Converts a failed RPC to a KvError, and fails over if the endpoint is at fault."""
-        error = from_status(
-            status.code().value[0],
-            status.details() or "",
-            write=effect is not Effect.READ,
-            endpoint=endpoint.text,
-        )
+        return self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
+
+    def failure_of(self, code: int, message: str, endpoint: Endpoint, effect: Effect) -> KvError:
+        """Like `failure`, for a status code and message."""
+        error = from_status(code, message, write=effect is not Effect.READ, endpoint=endpoint.text)
         if blames_endpoint(error):
             self.rotation.failed(endpoint)
             if endpoint.secure and self.tls.reread():

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from kvstore.client import lazy
 from kvstore.client.call import Effect, Unary
+from kvstore.client.enums import AlarmType
 from kvstore.client.limits import LONG_TIMEOUT_S
-from kvstore.client.values import (
-    Alarm,
-    AlarmsResult,
-    AlarmType,
-    HashResult,
-    MembersResult,
-    Status,
-    header,
-    member,
-)
 from kvstore.pb import rpc_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvstore.client import values
+    from kvstore.client.values import AlarmsResult, HashResult, MembersResult, Status
+else:
+    values = lazy.LazyModule("kvstore.client.values")
 
 __all__ = (
     "alarm",
@@ -68,7 +66,11 @@ def member_add(
     return Unary.of(
         request,
         Effect.WRITE,
-        lambda m: MembersResult(header(m.header), tuple(map(member, m.members)), member(m.member)),
+        lambda m: values.MembersResult(
+            values.header(m.header),
+            tuple(map(values.member, m.members)),
+            values.member(m.member),
+        ),
         timeout,
     )
 
@@ -222,7 +224,9 @@ def hash_kv(
     return Unary.of(
         pb.HashKVRequest(revision=revision),
         Effect.READ,
-        lambda m: HashResult(header(m.header), m.hash, m.compact_revision, m.hash_revision),
+        lambda m: values.HashResult(
+            values.header(m.header), m.hash, m.compact_revision, m.hash_revision
+        ),
         timeout,
         endpoint,
         LONG_TIMEOUT_S,
@@ -241,7 +245,9 @@ def move_leader_at(endpoint: str, target_id: int, *, timeout: float | None = Non
 
 
 def _members(message: Any) -> MembersResult:
-    return MembersResult(header(message.header), tuple(map(member, message.members)))
+    return values.MembersResult(
+        values.header(message.header), tuple(map(values.member, message.members))
+    )
 
 
 def _alarm(
@@ -259,9 +265,9 @@ def _alarm(
     return Unary.of(
         request,
         Effect.READ if action == pb.AlarmRequest.GET else Effect.WRITE,
-        lambda m: AlarmsResult(
-            header(m.header),
-            tuple(Alarm(each.memberID, AlarmType(each.alarm)) for each in m.alarms),
+        lambda m: values.AlarmsResult(
+            values.header(m.header),
+            tuple(values.Alarm(each.memberID, AlarmType(each.alarm)) for each in m.alarms),
         ),
         timeout,
         endpoint,
@@ -269,9 +275,9 @@ def _alarm(
 
 
 def _status(endpoint: str, message: Any) -> Status:
-    return Status(
+    return values.Status(
         endpoint=endpoint,
-        header=header(message.header),
+        header=values.header(message.header),
         version=message.version,
         storage_version=message.storageVersion,
         db_size_bytes=message.dbSize,

@@ -304,7 +304,7 @@ _UNKNOWN_OUTCOME_CODES = frozenset(
     }
 )
 
-_DESERIALIZATION_ERROR = "Exception deserializing response!"
+DESERIALIZATION_ERROR = "Exception deserializing response!"
 
 
 def from_status(code: int, message: str, *, write: bool, endpoint: str = "") -> KvError:
@@ -329,6 +329,6 @@ def _outcome(code: Code, message: str, entry: EtcdError | None, write: bool) -> 
         return Outcome.NOT_APPLIED
     if entry is not None:
         return Outcome.NOT_APPLIED if entry.outcome_known else Outcome.UNKNOWN
-    if code is Code.INTERNAL and message.startswith(_DESERIALIZATION_ERROR):
+    if code is Code.INTERNAL and message.startswith(DESERIALIZATION_ERROR):
         return Outcome.APPLIED
     return Outcome.UNKNOWN if code in _UNKNOWN_OUTCOME_CODES else Outcome.NOT_APPLIED

@@ -12,7 +12,16 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
-__all__ = ("LazyMethod", "RECIPES", "copy_metadata", "wraps_lazily", "find", "load", "methods_of")
+__all__ = (
+    "LazyMethod",
+    "LazyModule",
+    "RECIPES",
+    "copy_metadata",
+    "wraps_lazily",
+    "find",
+    "load",
+    "methods_of",
+)
 
 RECIPES = (
     "barrier",
@@ -54,6 +63,21 @@ def find(package: str, name: str, *modules: str) -> Any:
 def load(module: str, name: str) -> Any:
     """Imports `module` and returns its attribute `name`."""
     return getattr(import_module(module), name)
+
+
+class LazyModule:
+    """Stands in for a module, which is imported when one of its attributes is first used.
+
+    Its package must be imported already, and must provide submodules through `find`.
+    """
+
+    def __init__(self, name: str) -> None:
+        package, _, self._name = name.rpartition(".")
+        # Unlike `sys.modules`, the package's attributes remain usable in finalizers.
+        self._package = sys.modules[package]
+
+    def __getattr__(self, attribute: str) -> Any:
+        return getattr(getattr(self._package, self._name), attribute)
 
 
 class LazyMethod:

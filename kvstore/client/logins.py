@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import copy
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from kvstore import errors as catalogue
-from kvstore.client import operations
+from kvstore.client import lazy
 from kvstore.client.call import Unary
 from kvstore.client.errors import DeadlineError, KvError, LoginError, UnavailableError
+
+if TYPE_CHECKING:
+    from kvstore.client import operations
+else:
+    operations = lazy.LazyModule("kvstore.client.operations")
 
 __all__ = ("Login", "Metadata", "Secret")
 

@@ -3,12 +3,16 @@
 Each function returns a `Unary`. The clients wrap these functions in methods with the same name,
 signature and docstring, so the docstrings describe the result of the method. A `timeout` of
 `math.inf` disables the deadline.
+
+The converters use `values`, which is imported on first access: the CLI prints the raw
+responses, and defining the result types would take a sixth of its time.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from kvstore.client import lazy
 from kvstore.client.call import Effect, Unary
 from kvstore.client.cluster_operations import (
     alarm,
@@ -23,27 +27,26 @@ from kvstore.client.cluster_operations import (
     move_leader_at,
     status,
 )
+from kvstore.client.enums import SortOrder, SortTarget
 from kvstore.client.keys import Key
 from kvstore.client.limits import LONG_TIMEOUT_S
 from kvstore.client.requests import RedactedRequest, delete_request, put_request, range_request
-from kvstore.client.values import (
-    DeleteResult,
-    Header,
-    KeyValue,
-    LeaseInfo,
-    LeaseList,
-    LeaseTimes,
-    PutResult,
-    RangeResult,
-    SortOrder,
-    SortTarget,
-    delete_result,
-    header,
-    key_value,
-    put_result,
-    range_result,
-)
 from kvstore.pb import rpc_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvstore.client import values
+    from kvstore.client.values import (
+        DeleteResult,
+        Header,
+        KeyValue,
+        LeaseInfo,
+        LeaseList,
+        LeaseTimes,
+        PutResult,
+        RangeResult,
+    )
+else:
+    values = lazy.LazyModule("kvstore.client.values")
 
 __all__ = (
     "alarm",
@@ -97,7 +100,12 @@ def get(
         FutureRevisionError: `revision` does not exist yet.
     """
     request = range_request(key, revision=revision, serializable=serializable)
-    return Unary.of(request, Effect.READ, lambda m: key_value(m.kvs[0]) if m.kvs else None, timeout)
+    return Unary.of(
+        request,
+        Effect.READ,
+        lambda m: values.key_value(m.kvs[0]) if m.kvs else None,
+        timeout,
+    )
 
 
 def range(
@@ -169,7 +177,7 @@ def range(
         min_create_revision=min_create_revision,
         max_create_revision=max_create_revision,
     )
-    return Unary.of(request, Effect.READ, range_result, timeout, endpoint)
+    return Unary.of(request, Effect.READ, lambda m: values.range_result(m), timeout, endpoint)
 
 
 def get_prefix(
@@ -252,7 +260,7 @@ def put(
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,
     )
-    return Unary.of(request, Effect.WRITE, put_result, timeout)
+    return Unary.of(request, Effect.WRITE, lambda m: values.put_result(m), timeout)
 
 
 def delete(
@@ -285,7 +293,7 @@ def delete(
     request = delete_request(
         key, prefix=prefix, from_key=from_key, range_end=range_end, prev_kv=prev_kv
     )
-    return Unary.of(request, Effect.WRITE, delete_result, timeout)
+    return Unary.of(request, Effect.WRITE, lambda m: values.delete_result(m), timeout)
 
 
 def delete_prefix(
@@ -344,7 +352,7 @@ def lease_grant(ttl: int, *, lease_id: int = 0, timeout: float | None = None) ->
     return Unary.of(
         pb.LeaseGrantRequest(TTL=ttl, ID=lease_id),
         effect,
-        lambda m: LeaseInfo(header(m.header), m.ID, m.TTL),
+        lambda m: values.LeaseInfo(values.header(m.header), m.ID, m.TTL),
         timeout,
     )
 
@@ -381,7 +389,9 @@ def lease_time_to_live(
     return Unary.of(
         pb.LeaseTimeToLiveRequest(ID=lease_id, keys=keys),
         Effect.READ,
-        lambda m: LeaseTimes(header(m.header), m.ID, m.TTL, m.grantedTTL, tuple(m.keys)),
+        lambda m: values.LeaseTimes(
+            values.header(m.header), m.ID, m.TTL, m.grantedTTL, tuple(m.keys)
+        ),
         timeout,
     )
 
@@ -398,7 +408,7 @@ def leases(*, timeout: float | None = None) -> Unary[LeaseList]:
     return Unary.of(
         pb.LeaseLeasesRequest(),
         Effect.READ,
-        lambda m: LeaseList(header(m.header), tuple(each.ID for each in m.leases)),
+        lambda m: values.LeaseList(values.header(m.header), tuple(each.ID for each in m.leases)),
         timeout,
     )
 
@@ -416,7 +426,7 @@ def keep_alive_once(lease_id: int, *, timeout: float | None = None) -> Unary[Lea
     return Unary.of(
         pb.LeaseKeepAliveRequest(ID=lease_id),
         Effect.READ,
-        lambda m: LeaseInfo(header(m.header), m.ID, m.TTL),
+        lambda m: values.LeaseInfo(values.header(m.header), m.ID, m.TTL),
         timeout,
     )
 
@@ -432,4 +442,4 @@ def authenticate(name: str, password: str, *, timeout: float | None = None) -> U
 
 
 def _header(message: Any) -> Header:
-    return header(message.header)
+    return values.header(message.header)

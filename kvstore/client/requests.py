@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from kvstore.client.enums import SortOrder, SortTarget, WatchFilter
 from kvstore.client.keys import NUL, Key, span, to_bytes
-from kvstore.client.values import SortOrder, SortTarget, WatchFilter
 from kvstore.pb import rpc_pb2 as pb
 
 __all__ = ("RedactedRequest", "delete_request", "put_request", "range_request", "watch_request")

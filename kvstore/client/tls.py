@@ -10,8 +10,6 @@ import os
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import grpc
-
 __all__ = ("Pem", "Tls")
 
 Pem: TypeAlias = str | Path | bytes | None
@@ -57,6 +55,8 @@ class Tls:
     def credentials(self) -> Any:
         """The gRPC channel credentials."""
         if self._credentials is None:
+            import grpc
+
             self._credentials = grpc.ssl_channel_credentials(
                 root_certificates=self.ca, private_key=self.key, certificate_chain=self.cert
             )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -125,6 +124,8 @@ def _in_file(pair: bytes) -> Iterator[str]:
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"
         return
+    import tempfile
+
     with tempfile.NamedTemporaryFile() as named:  # readable only by the owner
         named.write(pair)
         named.flush()

@@ -5,7 +5,7 @@
 - Clients: `grpc_methods`, `client_port`, `http_fast_path`, `real_member`, and one module per
   other protocol
 - Operators: `configuration`, `kubeconfig`, `backups`, `command_line`, `mesh`, `mesh_translation`
-- Server responses to the client: `client_side`
+- Server responses to the client: `client_side`, `direct_client`
 - Health check responses: `health_responses`
 - Token issuers: `issuer_responses`
 - Other datacenters: `other_datacenters`
@@ -21,6 +21,7 @@ from tests.fuzz import (
     configuration,
     consul_api,
     consul_snapshots,
+    direct_client,
     dns_queries,
     eureka_records,
     gateway_quotas,
@@ -75,6 +76,7 @@ TARGETS: tuple[Target, ...] = (
     *mesh_translation.TARGETS,
     *command_line.TARGETS,
     *client_side.TARGETS,
+    *direct_client.TARGETS,
     *health_responses.TARGETS,
     *issuer_responses.TARGETS,
     *other_datacenters.TARGETS,

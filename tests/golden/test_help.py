@@ -36,6 +36,7 @@ def test_every_subcommand_is_covered(name: str) -> None:
     text = "\n".join(path.read_text() for path in FILES)
     group = cli.get_command(click.Context(cli), name)
     assert isinstance(group, click.Group)
+    assert group.list_commands(click.Context(group))  # also imports the lazy commands
     for inside, command in group.commands.items():
         inner = command.commands if isinstance(command, click.Group) else {}
         for words in (f"{name} {inside}", *(f"{name} {inside} {each}" for each in inner)):

@@ -18,6 +18,7 @@ from kvstore.cli.context import (
 from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
 from kvstore.cli.options import ClientCommand, TextCommand
 from kvstore.cli.printers import emit
+from kvstore.client.enums import SortOrder, SortTarget
 
 __all__ = (
     "compaction",
@@ -67,7 +68,7 @@ def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     key, arguments = put_arguments(args, options)
     if "value" not in arguments:
         arguments["value"] = b"" if options["ignore_value"] else read_input()
-    session.printer.show("put", session.call(client.operations.put(key, **arguments)))
+    session.printer.show("put", session.call_once(client.operations.put(key, **arguments)))
 
 
 def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
@@ -136,7 +137,7 @@ def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
         raise bad_args("print-value-only is only for `--write-out=simple`")
     session.reject_formats("table")
     key, arguments = get_arguments(args, options)
-    response = session.call(client.operations.range(key, **arguments))
+    response = session.call_once(client.operations.range(key, **arguments))
     printer = session.printer_with(values_only=options["print_value_only"])
     if options["count_only"] and session.output_format == "simple":
         printer.show("get", response, count_only=True)
@@ -174,8 +175,8 @@ def _sorting(order: str, sort_by: str) -> dict[str, Any]:
     if sort_by.upper() not in _TARGETS:
         raise CliError(f"bad sort target {sort_by}", BAD_FEATURE)
     return {
-        "sort_order": client.SortOrder[_ORDERS[order.upper()]],
-        "sort_target": client.SortTarget[_TARGETS[sort_by.upper()]],
+        "sort_order": SortOrder[_ORDERS[order.upper()]],
+        "sort_target": SortTarget[_TARGETS[sort_by.upper()]],
     }
 
 
@@ -206,7 +207,7 @@ def _sorting(order: str, sort_by: str) -> dict[str, Any]:
 def delete(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Delete a key or a range of keys, and print the number deleted."""
     key, arguments = delete_arguments(args, options)
-    session.printer.show("del", session.call(client.operations.delete(key, **arguments)))
+    session.printer.show("del", session.call_once(client.operations.delete(key, **arguments)))
 
 
 def delete_arguments(
@@ -250,5 +251,5 @@ def _key_range(
 def compaction(session: Session, /, args: tuple[str, ...], physical: bool) -> None:
     """Discard the key-value history before a revision."""
     revision = parse_int(single_argument(args, "compaction command needs 1 argument"), "revision")
-    session.call(client.operations.compact(revision, physical=physical))
+    session.call_once(client.operations.compact(revision, physical=physical))
     emit((f"compacted revision {revision}",))

@@ -9,7 +9,8 @@ import click
 
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import RenamedOption, global_values
-from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Selection
+from kvstore.client.registry.instances import Health, Selection
+from kvstore.model.fields import DEFAULT_NAMESPACE
 
 __all__ = (
     "EVERY_NAMESPACE",

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
-import unicodedata
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -38,6 +36,8 @@ class Style(NamedTuple):
         NO_COLOR."""
         if not sys.stdout.isatty():
             return cls()
+        import shutil
+
         dumb = os.environ.get("TERM") == "dumb" or bool(os.environ.get("NO_COLOR"))
         return cls(colors=not dumb, width=shutil.get_terminal_size().columns)
 
@@ -55,6 +55,8 @@ def width_of(text: str) -> int:
     """Returns the display width. Wide characters take two columns and combining characters none."""
     if text.isascii():
         return len(text)
+    import unicodedata
+
     return sum(
         0 if unicodedata.combining(char) else 2 if unicodedata.east_asian_width(char) in "WF" else 1
         for char in text

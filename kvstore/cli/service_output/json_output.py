@@ -7,25 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvstore.cli.service_output.times import format_time
-from kvstore.client.registry.results import (
-    AckSummary,
-    DeregisterResult,
-    DrainResult,
-    Explanation,
-    HistoryResult,
-    ServiceSummary,
-)
-from kvstore.client.registry.values import (
-    Instance,
-    InstanceEvent,
-    SelfPreservationState,
-    ServiceName,
-    Settings,
-    to_json,
-)
+from kvstore.client.registry.instances import Instance, to_json
+from kvstore.model.fields import ServiceName
+
+if TYPE_CHECKING:
+    from kvstore.client.registry.results import (
+        AckSummary,
+        DeregisterResult,
+        DrainResult,
+        Explanation,
+        HistoryResult,
+        ServiceSummary,
+    )
+    from kvstore.client.registry.values import InstanceEvent, SelfPreservationState, Settings
 
 __all__ = (
     "deregistered",

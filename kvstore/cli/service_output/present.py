@@ -17,7 +17,6 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.go_format import to_json
 from kvstore.cli.printers import emit
-from kvstore.cli.rows import ascii_table
 from kvstore.cli.service_output.columns import Cell, Style, columns, sanitize
 from kvstore.cli.service_output.views import TableView
 from kvstore.client.call import Unary
@@ -36,7 +35,7 @@ __all__ = (
 
 T = TypeVar("T")
 
-_NO_NAMESPACE = re.compile(r"there is no namespace '([a-z0-9-]+)'")
+_NO_NAMESPACE = r"there is no namespace '([a-z0-9-]+)'"
 
 
 def now_ms() -> int:
@@ -49,16 +48,19 @@ def check_format(session: Session, *, protobuf: bool = False) -> None:
     session.reject_formats("fields", *(() if protobuf else ("protobuf",)))
 
 
-def call_registry(session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
+def call_registry(
+    session: Session, operation: Unary[T], *, wait_s: float = 0.0, once: bool = False
+) -> T:
     """Calls an RPC and returns its converted result. With `-w protobuf`, prints the raw response
     and exits.
 
     `wait_s` is how long the server may block on purpose, and is added to the command timeout.
+    `once` marks the command's only request; see `Session.call_once`.
     """
     check_format(session, protobuf=True)
     timeout_s = session.timeout_s + wait_s if wait_s else None
     with _namespace_hint():
-        message = session.call(operation, timeout_s=timeout_s)
+        message = (session.call_once if once else session.call)(operation, timeout_s=timeout_s)
     if session.output_format == "protobuf":
         session.printer.show("", message)
         raise click.exceptions.Exit
@@ -71,7 +73,7 @@ def _namespace_hint() -> Iterator[None]:
     try:
         yield
     except EtcdError as error:
-        missing = _NO_NAMESPACE.search(error.message)
+        missing = re.search(_NO_NAMESPACE, error.message)
         if missing is None:
             raise
         raise CliError(
@@ -89,6 +91,8 @@ def show(session: Session, view: TableView, notes: Iterable[str] = ()) -> None:
     omitted."""
     if view.rows:
         if session.output_format == "table":
+            from kvstore.cli.rows import ascii_table
+
             emit(ascii_table(view.headings, [[_text(cell) for cell in row] for row in view.rows]))
         else:
             emit(columns(view.headings, view.rows, Style.for_stdout()), colored=True)

@@ -7,31 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cli.service_output.columns import DIM, Cell
 from kvstore.cli.service_output.times import age, clock, format_time
-from kvstore.client.registry.results import (
-    AckSummary,
-    Explanation,
-    HistoryResult,
-    InstancesResult,
-    RegistryHeader,
-    ServicesResult,
-    ServiceSummary,
-)
-from kvstore.client.registry.values import (
-    DEFAULT_NAMESPACE,
-    CheckResult,
-    Instance,
-    InstanceEvent,
-    InvalidEntry,
-    Reason,
-    SelfPreservationState,
-    ServiceName,
-    Settings,
-    Status,
-)
+from kvstore.client.registry.instances import Instance, InstancesResult, Reason, RegistryHeader
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName, Status
+
+if TYPE_CHECKING:
+    from kvstore.client.registry.results import (
+        AckSummary,
+        Explanation,
+        HistoryResult,
+        ServicesResult,
+        ServiceSummary,
+    )
+    from kvstore.client.registry.values import (
+        CheckResult,
+        InstanceEvent,
+        InvalidEntry,
+        SelfPreservationState,
+        Settings,
+    )
 
 __all__ = (
     "EVENT_COLORS",

@@ -4,82 +4,92 @@ Use it through `client.registry` of either client; both share the same result ty
 See docs/how-to/python-service-discovery.md.
 """
 
-from kvstore.client.registry.aio import (
-    AsyncRegistration,
-    AsyncRegistry,
-    AsyncRegistryWatch,
-    AsyncResolver,
-)
-from kvstore.client.registry.balancers import (
-    Balancer,
-    ConsistentHash,
-    LeastRequests,
-    Random,
-    RoundRobin,
-    Weighted,
-    ZoneAware,
-)
-from kvstore.client.registry.blocking import Registration, Registry, RegistryWatch, Resolver
-from kvstore.client.registry.breaker import BreakerState, CircuitBreaker
-from kvstore.client.registry.bulkhead import Bulkhead
-from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
-from kvstore.client.registry.deadlines import deadline, timeout_s
-from kvstore.client.registry.errors import (
-    BulkheadFullError,
-    CircuitOpenError,
-    NoInstanceError,
-    RateLimitedError,
-)
-from kvstore.client.registry.failures import Failure, judge
-from kvstore.client.registry.limiter import RateLimiter
-from kvstore.client.registry.outliers import OutlierPolicy, Outliers
-from kvstore.client.registry.registration import RegistrationState
-from kvstore.client.registry.results import (
-    AckResult,
-    AckSummary,
-    DeregisterResult,
-    DrainResult,
-    Explanation,
-    HeartbeatResult,
-    HistoryResult,
-    InstancesResult,
-    NamespacesResult,
-    PastEvent,
-    RegisterResult,
-    RegistryHeader,
-    RuleResult,
-    ServicesResult,
-    ServiceSummary,
-    SettingsResult,
-    StatusResult,
-    Subscriber,
-    Update,
-)
-from kvstore.client.registry.retries import NO_RETRY, RetryBudget, RetryPolicy
-from kvstore.client.registry.values import (
-    DEFAULT_NAMESPACE,
-    HEALTHY,
-    ROUTABLE,
-    Check,
-    CheckResult,
-    GrpcCheck,
-    Health,
-    HttpCheck,
-    Instance,
-    InstanceEvent,
-    InstanceName,
-    InvalidEntry,
-    Owner,
-    Reason,
-    Selection,
-    SelfPreservationState,
-    ServiceName,
-    Settings,
-    Status,
-    TcpCheck,
-    to_json,
-)
-from kvstore.client.registry.view import Change, View
+from typing import TYPE_CHECKING, Any
+
+from kvstore.client import lazy
+
+if TYPE_CHECKING:
+    from kvstore.client.registry.aio import (
+        AsyncRegistration,
+        AsyncRegistry,
+        AsyncRegistryWatch,
+        AsyncResolver,
+    )
+    from kvstore.client.registry.balancers import (
+        Balancer,
+        ConsistentHash,
+        LeastRequests,
+        Random,
+        RoundRobin,
+        Weighted,
+        ZoneAware,
+    )
+    from kvstore.client.registry.blocking import Registration, Registry, RegistryWatch, Resolver
+    from kvstore.client.registry.breaker import BreakerState, CircuitBreaker
+    from kvstore.client.registry.bulkhead import Bulkhead
+    from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
+    from kvstore.client.registry.deadlines import deadline, timeout_s
+    from kvstore.client.registry.errors import (
+        BulkheadFullError,
+        CircuitOpenError,
+        NoInstanceError,
+        RateLimitedError,
+    )
+    from kvstore.client.registry.failures import Failure, judge
+    from kvstore.client.registry.limiter import RateLimiter
+    from kvstore.client.registry.outliers import OutlierPolicy, Outliers
+    from kvstore.client.registry.registration import RegistrationState
+    from kvstore.client.registry.results import (
+        AckResult,
+        AckSummary,
+        DeregisterResult,
+        DrainResult,
+        Explanation,
+        HeartbeatResult,
+        HistoryResult,
+        InstancesResult,
+        NamespacesResult,
+        PastEvent,
+        RegisterResult,
+        RegistryHeader,
+        RuleResult,
+        ServicesResult,
+        ServiceSummary,
+        SettingsResult,
+        StatusResult,
+        Subscriber,
+        Update,
+    )
+    from kvstore.client.registry.retries import NO_RETRY, RetryBudget, RetryPolicy
+    from kvstore.client.registry.values import (
+        DEFAULT_NAMESPACE,
+        HEALTHY,
+        ROUTABLE,
+        Check,
+        CheckResult,
+        GrpcCheck,
+        Health,
+        HttpCheck,
+        Instance,
+        InstanceEvent,
+        InstanceName,
+        InvalidEntry,
+        Owner,
+        Reason,
+        Selection,
+        SelfPreservationState,
+        ServiceName,
+        Settings,
+        Status,
+        TcpCheck,
+        to_json,
+    )
+    from kvstore.client.registry.view import Change, View
+
+    Acknowledged = AckSummary
+    Finding = RuleResult
+    Guard = SelfPreservationState
+    Stray = InvalidEntry
 
 __all__ = (
     "AckResult",
@@ -165,8 +175,23 @@ __all__ = (
     "to_json",
 )
 
-# Aliases for backward compatibility.
-Acknowledged = AckSummary
-Finding = RuleResult
-Guard = SelfPreservationState
-Stray = InvalidEntry
+_ALIASES = {
+    "Acknowledged": "AckSummary",
+    "Finding": "RuleResult",
+    "Guard": "SelfPreservationState",
+    "Stray": "InvalidEntry",
+}
+"""Former names, for backward compatibility."""
+
+_MODULES = (
+    *("values", "results", "errors", "view", "balancers", "breaker", "bulkhead", "deadlines"),
+    *("failures", "limiter", "outliers", "retries", "registration", "channels", "blocking", "aio"),
+)
+
+
+def __getattr__(name: str) -> Any:
+    return lazy.find(__name__, _ALIASES.get(name, name), *_MODULES)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -5,18 +5,21 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from kvstore.client import lazy
 from kvstore.client.call import Effect, Unary
 from kvstore.client.registry import convert
-from kvstore.client.registry.results import (
-    NamespacesResult,
-    RegistryHeader,
-    SettingsResult,
-)
-from kvstore.client.registry.values import (
-    DEFAULT_NAMESPACE,
-    Settings,
-)
+from kvstore.client.registry.instances import RegistryHeader
+from kvstore.model.fields import DEFAULT_NAMESPACE
 from kvstore.pb import registry_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvstore.client.registry import results
+    from kvstore.client.registry.results import NamespacesResult, SettingsResult
+    from kvstore.client.registry.values import Settings
+else:
+    results = lazy.LazyModule("kvstore.client.registry.results")
 
 __all__ = (
     "create_namespace",
@@ -94,7 +97,9 @@ def get_settings(
     return Unary.of(
         pb.GetSettingsRequest(service=convert.service_name_to_pb(namespace, service)),
         Effect.READ,
-        lambda m: SettingsResult(convert.header(m.header), convert.settings(m.settings), m.stored),
+        lambda m: results.SettingsResult(
+            convert.header(m.header), convert.settings(m.settings), m.stored
+        ),
         timeout,
     )
 
@@ -150,6 +155,6 @@ def list_namespaces(*, timeout: float | None = None) -> Unary[NamespacesResult]:
     return Unary.of(
         pb.ListNamespacesRequest(),
         Effect.READ,
-        lambda m: NamespacesResult(convert.header(m.header), tuple(m.namespaces)),
+        lambda m: results.NamespacesResult(convert.header(m.header), tuple(m.namespaces)),
         timeout,
     )

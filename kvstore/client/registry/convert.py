@@ -1,37 +1,45 @@
-"""Converts between the registry's protobuf messages and the client's value types."""
+"""Converts between the registry's protobuf messages and the client's value types.
+
+`details`, `results` and `values` are imported on first access; see `instances`.
+"""
 
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.registry.results import (
-    AckSummary,
-    HeartbeatResult,
-    PastEvent,
-    RegistryHeader,
-    ServiceSummary,
-    Subscriber,
-    Update,
-)
-from kvstore.client.registry.values import (
-    Check,
-    CheckResult,
+from kvstore.client import lazy
+from kvstore.client.registry.instances import (
     Instance,
-    InstanceEvent,
-    InstanceName,
-    InvalidEntry,
     Reason,
+    RegistryHeader,
     Selection,
-    SelfPreservationState,
-    ServiceName,
-    Settings,
-    Status,
-    check_of,
     check_to_json,
 )
-from kvstore.model.fields import FIELDS, Kind
+from kvstore.model.fields import FIELDS, InstanceName, Kind, ServiceName, Status
 from kvstore.pb import registry_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvstore.client.registry import details, results, values
+    from kvstore.client.registry.results import (
+        AckSummary,
+        HeartbeatResult,
+        PastEvent,
+        ServiceSummary,
+        Update,
+    )
+    from kvstore.client.registry.values import (
+        Check,
+        CheckResult,
+        InstanceEvent,
+        InvalidEntry,
+        SelfPreservationState,
+        Settings,
+    )
+else:
+    details = lazy.LazyModule("kvstore.client.registry.details")
+    results = lazy.LazyModule("kvstore.client.registry.results")
+    values = lazy.LazyModule("kvstore.client.registry.values")
 
 __all__ = (
     "acknowledged",
@@ -152,7 +160,9 @@ def _reason(message: Any) -> Reason:
 
 
 def _check_result(message: Any) -> CheckResult:
-    return CheckResult(message.name, status(message.status), message.output, message.checked_at_ms)
+    return details.CheckResult(
+        message.name, status(message.status), message.output, message.checked_at_ms
+    )
 
 
 def check_result_to_pb(value: CheckResult) -> Any:
@@ -167,7 +177,7 @@ def check_result_to_pb(value: CheckResult) -> Any:
 def _check(message: Any) -> Check:
     kind = message.WhichOneof("kind") or "tcp"
     interval_s, timeout_s = message.interval_ms / 1000, message.timeout_ms / 1000
-    return check_of(message, kind, getattr(message, kind), interval_s, timeout_s)
+    return details.check_of(message, kind, getattr(message, kind), interval_s, timeout_s)
 
 
 def selection_to_pb(value: Selection) -> Any:
@@ -184,7 +194,7 @@ def selection_to_pb(value: Selection) -> Any:
 
 def event(message: Any) -> InstanceEvent:
     """Converts an InstanceEvent message."""
-    return InstanceEvent(
+    return values.InstanceEvent(
         message.event,
         _reason(message.reason),
         message.revision,
@@ -196,7 +206,7 @@ def event(message: Any) -> InstanceEvent:
 
 def past_event(message: Any) -> PastEvent:
     """Converts a PastEvent message."""
-    return PastEvent(message.time_ms, event(message.event))
+    return results.PastEvent(message.time_ms, event(message.event))
 
 
 def guard(holder: Any) -> SelfPreservationState | None:
@@ -204,24 +214,24 @@ def guard(holder: Any) -> SelfPreservationState | None:
     if not holder.HasField("guard"):
         return None
     message = holder.guard
-    return SelfPreservationState(
+    return details.SelfPreservationState(
         message.since_ms, message.until_ms, message.held, message.total, message.state
     )
 
 
 def heartbeat_result(message: Any) -> HeartbeatResult:
     """Converts a HeartbeatResponse message."""
-    return HeartbeatResult(header(message.header), tuple(message.ttl_s))
+    return results.HeartbeatResult(header(message.header), tuple(message.ttl_s))
 
 
 def invalid_entry(message: Any) -> InvalidEntry:
     """Converts the report of an invalid registry key."""
-    return InvalidEntry(message.key, message.problem)
+    return details.InvalidEntry(message.key, message.problem)
 
 
 def summary(message: Any) -> ServiceSummary:
     """Converts a ServiceSummary message."""
-    return ServiceSummary(
+    return results.ServiceSummary(
         ServiceName(message.name.namespace, message.name.service),
         message.instances,
         message.routable,
@@ -239,11 +249,11 @@ def acknowledged(holder: Any) -> AckSummary | None:
     if not holder.HasField("acknowledged"):
         return None
     message = holder.acknowledged
-    return AckSummary(
+    return results.AckSummary(
         complete=message.complete,
         acknowledged=message.acknowledged,
         laggards=tuple(
-            Subscriber(each.id, each.member_id, each.member_name, each.acked_revision)
+            results.Subscriber(each.id, each.member_id, each.member_name, each.acked_revision)
             for each in message.laggards
         ),
         silent_members=tuple(message.silent_members),
@@ -254,7 +264,7 @@ def acknowledged(holder: Any) -> AckSummary | None:
 
 def update(message: Any, endpoint: str = "") -> Update:
     """Converts a WatchResponse message that was received from `endpoint`."""
-    return Update(
+    return results.Update(
         header=header(message.header),
         revision=message.revision,
         is_snapshot=message.is_snapshot,
@@ -268,14 +278,14 @@ def update(message: Any, endpoint: str = "") -> Update:
 
 def settings(message: Any) -> Settings:
     """Converts a Settings message."""
-    return Settings(
+    return values.Settings(
         **{
             name: getattr(message, name) if message.HasField(name) else None
-            for name in Settings.__dataclass_fields__
+            for name in values.Settings.__dataclass_fields__
         }
     )
 
 
 def settings_to_pb(value: Settings) -> Any:
-    fields = {name: getattr(value, name) for name in Settings.__dataclass_fields__}
+    fields = {name: getattr(value, name) for name in values.Settings.__dataclass_fields__}
     return pb.Settings(**{name: setting for name, setting in fields.items() if setting is not None})

@@ -6,10 +6,10 @@ in a method with the same name, signature and docstring.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from kvstore.client import lazy
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.registry import convert
 from kvstore.client.registry.admin_operations import (
@@ -20,31 +20,27 @@ from kvstore.client.registry.admin_operations import (
     list_namespaces,
     set_settings,
 )
+from kvstore.client.registry.instances import HEALTHY, Instance, InstancesResult, Selection
 from kvstore.client.registry.limits import WAIT_MARGIN_S
-from kvstore.client.registry.results import (
-    AckResult,
-    DeregisterResult,
-    DrainResult,
-    Explanation,
-    HeartbeatResult,
-    HistoryResult,
-    InstancesResult,
-    RegisterResult,
-    RuleResult,
-    ServicesResult,
-    StatusResult,
-)
-from kvstore.client.registry.values import (
-    DEFAULT_NAMESPACE,
-    HEALTHY,
-    CheckResult,
-    Instance,
-    InstanceName,
-    Owner,
-    Selection,
-    Status,
-)
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, Status
 from kvstore.pb import registry_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvstore.client.registry import results
+    from kvstore.client.registry.results import (
+        AckResult,
+        DeregisterResult,
+        DrainResult,
+        Explanation,
+        HeartbeatResult,
+        HistoryResult,
+        RegisterResult,
+        ServicesResult,
+        StatusResult,
+    )
+    from kvstore.client.registry.values import CheckResult, Owner
+else:
+    results = lazy.LazyModule("kvstore.client.registry.results")
 
 _PATH = "/kvstore.registry.v1.Registry/"
 
@@ -98,11 +94,15 @@ def register_instance(
     """
     message = convert.instance_to_pb(instance)
     if extra:
+        import json
+
         message.extra = json.dumps(dict(extra), ensure_ascii=False)
     return Unary.of(
         pb.RegisterRequest(instance=message, owner=_owner(owner)),
         Effect.REPEATABLE,
-        lambda m: RegisterResult(convert.header(m.header), convert.instance(m.instance), m.created),
+        lambda m: results.RegisterResult(
+            convert.header(m.header), convert.instance(m.instance), m.created
+        ),
         timeout,
         endpoint,
     )
@@ -169,7 +169,7 @@ def deregister(
         request,
         # Safe to retry: a second attempt finds the instance already removed.
         Effect.REPEATABLE,
-        lambda m: DeregisterResult(
+        lambda m: results.DeregisterResult(
             convert.header(m.header),
             m.existed,
             convert.instance(m.last) if m.HasField("last") else None,
@@ -236,7 +236,7 @@ def set_status(
     return Unary.of(
         request,
         Effect.REPEATABLE,
-        lambda m: StatusResult(convert.header(m.header), convert.instance(m.instance)),
+        lambda m: results.StatusResult(convert.header(m.header), convert.instance(m.instance)),
         timeout,
         endpoint,
     )
@@ -277,7 +277,7 @@ def drain(
     return Unary.of(
         request,
         Effect.REPEATABLE,
-        lambda m: DrainResult(
+        lambda m: results.DrainResult(
             convert.header(m.header),
             tuple(map(convert.instance, m.instances)),
             convert.acknowledged(m),
@@ -354,7 +354,7 @@ def list_services(
     return Unary.of(
         pb.ListServicesRequest(namespace=namespace, prefix=prefix),
         Effect.READ,
-        lambda m: ServicesResult(
+        lambda m: results.ServicesResult(
             convert.header(m.header),
             tuple(map(convert.summary, m.services)),
             tuple(map(convert.invalid_entry, m.strays)),
@@ -394,7 +394,7 @@ def ack(
     return Unary.of(
         request,
         Effect.READ,
-        lambda m: AckResult(convert.header(m.header), m.known),
+        lambda m: results.AckResult(convert.header(m.header), m.known),
         timeout,
         endpoint,
     )
@@ -429,11 +429,11 @@ def explain(
     return Unary.of(
         request,
         Effect.READ,
-        lambda m: Explanation(
+        lambda m: results.Explanation(
             convert.header(m.header),
             convert.instance(m.instance) if m.HasField("instance") else None,
             m.routable,
-            tuple(RuleResult(each.rule, each.passes, each.text) for each in m.findings),
+            tuple(results.RuleResult(each.rule, each.passes, each.text) for each in m.findings),
             tuple(map(convert.event, m.recent)),
             m.verdict,
         ),
@@ -493,7 +493,7 @@ def history(
     return Unary.of(
         request,
         Effect.READ,
-        lambda m: HistoryResult(
+        lambda m: results.HistoryResult(
             convert.header(m.header),
             tuple(map(convert.past_event, m.events)),
             tuple(map(convert.instance, m.instances)),

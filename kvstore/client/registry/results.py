@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from kvstore.client.registry.instances import InstancesResult, RegistryHeader
 from kvstore.client.registry.values import (
     Instance,
     InstanceEvent,
@@ -36,17 +37,6 @@ __all__ = (
     "Subscriber",
     "Update",
 )
-
-
-@dataclass(frozen=True, slots=True)
-class RegistryHeader:
-    """The responding member and its store revision."""
-
-    cluster_id: int = 0
-    member_id: int = 0
-    revision: int = 0
-    no_leader: bool = False
-    """Whether the member had no leader, so that the response may be stale."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,26 +115,6 @@ class DrainResult:
     instances: tuple[Instance, ...]
     acknowledged: AckSummary | None
     """The outcome of the wait, or None if no wait was requested."""
-
-
-@dataclass(frozen=True, slots=True)
-class InstancesResult:
-    """The instances of a service. Iterating over the result yields them."""
-
-    header: RegistryHeader
-    instances: tuple[Instance, ...]
-    service_revision: int
-    """The revision of the service's last change, from which a watch can start."""
-    guard: SelfPreservationState | None = None
-    strays: tuple[InvalidEntry, ...] = ()
-    fell_back: bool = False
-    """Whether all instances were returned because none was healthy."""
-
-    def __iter__(self) -> Iterator[Instance]:
-        return iter(self.instances)
-
-    def __len__(self) -> int:
-        return len(self.instances)
 
 
 @dataclass(frozen=True, slots=True)

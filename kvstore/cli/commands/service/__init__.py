@@ -1,16 +1,21 @@
-"""The `service` commands. Importing a submodule registers its commands."""
+"""The `service` commands. The group imports a submodule when it needs its commands."""
 
-from kvstore.cli.commands.service import (
-    admin,
-    change,
-    importing,
-    on_change,
-    query,
-    register,
-    top,
-    watch,
-)
+from typing import TYPE_CHECKING, Any
+
 from kvstore.cli.commands.service.group import service
+from kvstore.client import lazy
+
+if TYPE_CHECKING:
+    from kvstore.cli.commands.service import (
+        admin,
+        change,
+        importing,
+        on_change,
+        query,
+        register,
+        top,
+        watch,
+    )
 
 __all__ = (
     "change",
@@ -23,3 +28,7 @@ __all__ = (
     "top",
     "watch",
 )
+
+
+def __getattr__(name: str) -> Any:
+    return lazy.find(__name__, name)

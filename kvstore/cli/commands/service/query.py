@@ -29,7 +29,8 @@ from kvstore.cli.service_output.present import (
 )
 from kvstore.cli.service_output.times import format_time, parse_moment
 from kvstore.client.registry import operations
-from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Selection, ServiceName
+from kvstore.client.registry.instances import Health, Selection
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 
 __all__ = ("explain", "get", "history", "list_")
 
@@ -52,7 +53,7 @@ _EVENTS_MAX = 10_000
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     """List services, by default in all namespaces."""
     result = call_registry(
-        session, operations.list_services(namespace=namespace or "", prefix=prefix)
+        session, operations.list_services(namespace=namespace or "", prefix=prefix), once=True
     )
     if session.output_format == "json":
         show_json(json_output.summaries(result))
@@ -88,6 +89,7 @@ def get(
         operations.get_instances(
             service, namespace=namespace, selection=requested, linearizable=linearizable
         ),
+        once=True,
     )
     remarks = views.instance_notes(
         ServiceName(namespace, service), result, selected=requested != Selection(health=Health.ALL)
@@ -121,7 +123,9 @@ def explain(
     """
     requested = selection(options, Health.HEALTHY)
     result = call_registry(
-        session, operations.explain(service, instance, namespace=namespace, selection=requested)
+        session,
+        operations.explain(service, instance, namespace=namespace, selection=requested),
+        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.explanation(result))
@@ -197,6 +201,7 @@ def history(
             limit=0 if point_in_time else limit,
             newest_first=not point_in_time,
         ),
+        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.history(result, point_in_time=point_in_time))

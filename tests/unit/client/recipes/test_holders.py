@@ -23,7 +23,6 @@ from kvstore.client import (
     LockTimeoutError,
     PreconditionError,
     Put,
-    operations,
     values,
 )
 from tests.support.time_limits import failure, until
@@ -100,7 +99,7 @@ def test_slowly_granted_lease_is_not_lost(
         late[0] = late[0] or 6
         return convert(*fields)
 
-    monkeypatch.setattr(operations, "LeaseInfo", slow)
+    monkeypatch.setattr(values, "LeaseInfo", slow)
     with client.lock(name, ttl=5) as lock:
         assert late == [6]
         assert lock.held
