@@ -40,7 +40,7 @@ def _lines(results: Results) -> Iterator[str]:
             subject = ", ".join(filter(None, members))
             yield f"{'':<11}{label}{subject + ': ' if subject else ''}{message}"
             if remedy and remedies[number : number + 1] != [remedy]:
-                yield f"{'':<13}Remedy: {remedy}"
+                yield f"{'':<13}{'Advice' if severity == 'info' else 'Remedy'}: {remedy}"
     counts = Counter(map(status_of, results.values()))
     yield ""
     yield "Checks: " + ", ".join(

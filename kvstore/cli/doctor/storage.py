@@ -114,7 +114,9 @@ def compaction(cluster: ClusterObservation) -> Findings:
         )
         yield Finding("warning", "", message, remedy)
     elif enabled:
-        yield Finding("info", "", "automatic compaction is off", remedy)
+        message = f"the history is small ({revision - max(compacted, 0):,} revisions)"
+        advice = "To keep it small, start every member with --auto-compaction-retention=1h."
+        yield Finding("info", "", message, advice)
 
 
 def backups(cluster: ClusterObservation) -> Findings:

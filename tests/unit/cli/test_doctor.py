@@ -10,6 +10,7 @@ from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.sanitize import without_credentials
 from kvstore.cli.doctor.checks import run_checks, status_of
 from kvstore.cli.doctor.observations import ClusterObservation, MemberObservation, MetricSamples
+from kvstore.cli.doctor.report import as_text
 
 
 def member(name: str = "a", metrics: str = "", **fields: Any) -> MemberObservation:
@@ -84,6 +85,21 @@ def test_a_stale_leader_is_not_a_quorum() -> None:
 )
 def test_missing_data_is_not_health(check: str) -> None:
     assert status(check, member()) == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("revision", "start", "label"),
+    [
+        (5, "OK       compaction\n           the history is small (5 revisions)", "Advice:"),
+        (20_000, "WARNING  compaction\n           none of 20,000 revisions", "Remedy:"),
+    ],
+)
+def test_compaction_status_agrees_with_its_text(revision: int, start: str, label: str) -> None:
+    observed = member("a", "etcd_debugging_mvcc_compact_revision 0", flags={}, revision=revision)
+    findings = run_checks(ClusterObservation(0, [observed]))["compaction"]
+    text = as_text({"compaction": findings})
+    assert text.startswith(start)
+    assert label in text
 
 
 def test_version_skew() -> None:
