@@ -36,6 +36,8 @@ from kvstore.store.storage.errors import StorageError
 __all__ = ("LeaseCalls",)
 
 _MAX_LEASE_ID = (1 << 63) - 1
+_RECONFIRM_FRACTION = 0.75
+"""The fraction of a confirmation's lifetime after which a renewal requests the next one."""
 
 
 class LeaseCalls:
@@ -54,6 +56,8 @@ class LeaseCalls:
         self._core = core
         self._loop = loop
         self._calls = calls
+        self._reconfirm_s = core.timing.confirmed_s * _RECONFIRM_FRACTION
+        self._reconfirming = False
 
     def new_id(self) -> int:
         """Returns a positive 63-bit lease ID that is unique across members."""
@@ -97,7 +101,22 @@ class LeaseCalls:
         if core.applier.machine.auth.enabled and not self._permits(principal, lease_id):
             return 0
         # This also verifies that the local state, and therefore the check above, is current.
-        return core.try_renew(lease_id)
+        ttl_s = core.try_renew(lease_id)
+        if ttl_s:
+            self._reconfirm_early()
+        return ttl_s
+
+    def _reconfirm_early(self) -> None:
+        """Starts a quorum round if the confirmation that a renewal has just reused is about to
+        expire, so that a steady flow of renewals never waits for one."""
+        core = self._core
+        if core.clock() - core.rounds.confirmed_at > self._reconfirm_s and not self._reconfirming:
+            self._reconfirming = True
+            core.confirm(self._reconfirmed, applied=False)
+            self._loop.wake()
+
+    def _reconfirmed(self, _error: EtcdError | None) -> None:
+        self._reconfirming = False
 
     def _permits(self, principal: Principal | None, lease_id: int) -> bool:
         """Returns whether the local state can be read now and allows `principal` to renew a
@@ -178,6 +197,8 @@ class LeaseCalls:
             self._renew_unchecked(done, lambda: self._renew_here(lease_ids, done, True))
         elif self._core.renew_many(lease_ids, done):
             self._loop.wake()
+        else:
+            self._reconfirm_early()
 
     async def times(self, lease_id: int, keys: bool) -> LeaseTimes:
         """Returns a lease's remaining and granted TTL according to the leader."""

@@ -208,3 +208,29 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         jobs.paused = False
         follower.node.running.loop.wake()
         await until(lambda: not follower.node.renewals._pending)
+
+
+@on_leaping_loop
+async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader_of_all()
+        lease = await grant(leader, 600)
+        lifetime_s = leader.running.timing.confirmed_s
+        await leader.linearize()
+        # Real time passes too, so a busy host may let single confirmations expire.
+        longest = streak = 0
+        for _ in range(200):
+            streak = streak + 1 if leader.try_renew(lease) else 0
+            longest = max(longest, streak)
+            if not streak:
+                await leader.linearize()
+            await asyncio.sleep(lifetime_s / 20)
+        assert longest > 25
+        await leader.linearize()
+        for node in nodes.by_name.values():
+            if node is not leader:
+                await node.stop()
+        for _ in range(21):
+            leader.try_renew(lease)
+            await asyncio.sleep(lifetime_s / 20)
+        assert leader.try_renew(lease) == 0
