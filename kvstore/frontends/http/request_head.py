@@ -123,7 +123,7 @@ def _headers_of(data: bytes) -> list[tuple[bytes, bytes]] | None:
     """Returns the headers with lowercase names, if each is valid and on a line of its own."""
     headers = _Headers()
     try:
-        HttpRequestParser(headers).feed_data(data)  # type: ignore[arg-type]
+        HttpRequestParser(headers).feed_data(data)
     except (HttpParserError, HttpParserUpgrade):
         return None
     count = len(headers.pairs)

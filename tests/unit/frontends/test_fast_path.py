@@ -6,11 +6,16 @@ import asyncio
 import random
 from itertools import pairwise
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from aiohttp import web
 
+from kvstore.audit.request import note_kind
+from kvstore.audit.settings import CHANGE
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http import server
+from kvstore.frontends.http.auditing import audit_middleware
 from kvstore.server.tracing.http_requests import tracing_middleware
 from kvstore.server.tracing.requests import Sampler
 from tests.fuzz.sockets import FakeSocket, settle
@@ -240,3 +245,16 @@ async def test_sampled_requests_are_traced() -> None:
     async with serving_site(tracing_middleware(Sampler(0, sink))) as site:
         await site.talk([VALUE, *(get("/value", f"traceparent: {parent}{n}") for n in (0, 1, 0))])
         assert (sink, site.fast.served) == ([parent + "1"], 2)
+
+
+@on_loop
+async def test_audited_requests_are_recorded_every_time() -> None:
+    @web.middleware
+    async def mark(request: web.Request, handler: Any) -> Any:
+        note_kind(CHANGE if "audited" in request.query else None)
+        return await handler(request)
+
+    log = Mock()
+    async with serving_site(audit_middleware(log, Mock()), mark) as site:
+        await site.talk([VALUE, get("/value?audited"), get("/value", "Token: bad")] * 2)
+        assert (log.record.call_count, site.fast.served) == (4, 1)
