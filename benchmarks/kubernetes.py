@@ -1,6 +1,6 @@
 """Compares the CPU time and memory of kvstore and etcd as the storage of a Kubernetes API server.
 
-    python -m benchmarks.kubernetes                       # about three minutes
+    python -m benchmarks.kubernetes   # about six minutes on two cores
     KVSTORE_BUILD=compiled python -m benchmarks.kubernetes --pods 300
 
 Needs kube-apiserver and kube-controller-manager. docs/reference/performance.md describes the
