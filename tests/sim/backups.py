@@ -62,7 +62,7 @@ class _ImageStream:
     def close(self) -> None:
         """Does nothing, because the stream holds no resources."""
 
-    stop = give_back = close
+    stop = free_space = close
 
 
 def start_backups(clients: Clients) -> None:
