@@ -23,7 +23,6 @@ from kvstore.frontends.xds.ack_state import ABSENT
 from kvstore.mesh.envoy.names import INBOUND
 from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.resources import ANY_HOST, BuildResult, Reference, ResourceType, Workload
-from kvstore.mesh.names import covers
 from kvstore.model.names import ServiceName
 
 __all__ = ("CacheSubscriber", "CacheEntry", "ResourceBuilder", "ResourceCache")
@@ -138,6 +137,8 @@ class ResourceCache:
         self._by_rules: dict[str, dict[CacheEntry, None]] = {}
         self._by_workload: dict[Workload, dict[CacheEntry, None]] = {}
         self._unbuilt: dict[CacheEntry, None] = {}
+        self._failed: dict[CacheEntry, None] = {}
+        """Entries whose last build raised an exception, so their dependencies are unknown."""
         self._urgent: deque[CacheEntry] = deque()
         self._priority: deque[CacheEntry] = deque()
         """New endpoints and entries with several subscribers."""
@@ -186,6 +187,7 @@ class ResourceCache:
             del self._items[item.reference, item.client]
             self._authz_entries.pop(item, None)
             self._unbuilt.pop(item, None)
+            self._failed.pop(item, None)
             self._index(item, item.result, _UNBUILT)
 
     def dependents(self, service: ServiceName) -> Iterable[CacheEntry]:
@@ -212,12 +214,14 @@ class ResourceCache:
         """
         affected = dict(self._authz_entries) if access else {}
         for hosts, by_host in ((routes, self._by_routes), (rules, self._by_rules)):
-            patterns = [each for each in hosts if each.startswith(ANY_HOST)]
+            # Thousands of patterns may change at once, so look up each name's suffixes.
+            suffixes = {each[1:] for each in hosts if each.startswith(ANY_HOST)}
+            lengths = set(map(len, suffixes))
             for name, items in by_host.items() if hosts else ():
                 if (
                     name in hosts
                     or name.startswith(ANY_HOST)
-                    or any(covers(each, name) for each in patterns)
+                    or any(name[len(name) - it :] in suffixes for it in lengths if it < len(name))
                 ):
                     affected |= items
         return affected
@@ -241,7 +245,7 @@ class ResourceCache:
         entries."""
         self._builder = builder
         build, self._builds = self._builds, deque()
-        for item in (*stale, *(each.item for each in build)):
+        for item in (*stale, *self._failed, *(each.item for each in build)):
             self._invalidate(item)
 
     def reset_builder(self, builder: ResourceBuilder, services: Collection[ServiceName]) -> None:
@@ -349,6 +353,7 @@ class ResourceCache:
     def _step(self, build: _Build) -> None:
         """Runs one step of a build. Urgent entries need only one."""
         result = build.item.result
+        self._failed.pop(build.item, None)
         try:
             next(build.steps)
         except StopIteration as end:
@@ -359,6 +364,8 @@ class ResourceCache:
                 "cannot build xDS resource %s; please report this as a bug",
                 build.item.reference.name,
             )
+            if build.item.subscribers:
+                self._failed[build.item] = None
         else:
             self._builds.append(build)
             return

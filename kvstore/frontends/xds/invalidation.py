@@ -54,15 +54,20 @@ class ChangeScope(NamedTuple):
         stale = cache.config_dependents(self.routes, self.rules, access=self.access)
         if not self.peer_authentications:
             return stale
-        changed = SelectorIndex(self.peer_authentications)
-        namespaces = {each.name.namespace for each in self.peer_authentications}
+        # One index per namespace, because a lookup scans all policies without a selector.
+        by_namespace: dict[str, list[Document[PeerAuthentication]]] = {}
+        for each in self.peer_authentications:
+            by_namespace.setdefault(each.name.namespace, []).append(each)
+        changed = {name: SelectorIndex(found) for name, found in by_namespace.items()}
 
         def is_affected(workload: Workload) -> bool:
-            if workload.namespace not in namespaces and ROOT_NAMESPACE not in namespaces:
+            indexes = [changed[it] for it in (workload.namespace, ROOT_NAMESPACE) if it in changed]
+            if not indexes:
                 return False
             if workload.labels is None:
                 return self.disables_mutual_tls
-            return any_applies(changed, workload.namespace, dict(workload.labels))
+            labels = dict(workload.labels)
+            return any(any_applies(each, workload.namespace, labels) for each in indexes)
 
         return stale | cache.workload_dependents(is_affected)
 

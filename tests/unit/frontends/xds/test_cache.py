@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
+
+import pytest
 
 from kvstore.frontends.xds.cache import CacheEntry, ResourceCache
 from kvstore.mesh.envoy.node_metadata import XdsClient
@@ -15,6 +18,7 @@ from kvstore.mesh.envoy.resources import (
     ResourceType,
     resource,
 )
+from kvstore.mesh.names import covers
 from kvstore.model.names import ServiceName
 
 PAYMENT = ServiceName("shop", "payment")
@@ -248,3 +252,29 @@ def test_failed_build_keeps_the_previous_version() -> None:
     builder.fails, builder.content = False, "2"
     changed(cache, PAYMENT)
     assert item.version not in ("", version)
+
+
+def test_a_failed_build_is_retried_after_any_configuration_change() -> None:
+    # It has recorded no dependencies, so no change would name it.
+    builder = FakeBuilder()
+    cache = cache_of(builder, PAYMENT)
+    builder.fails = True
+    item = cache.subscribe(LISTENER, XdsClient(), Mock())
+    work(cache)
+    builder.fails = False
+    for _ in range(2):
+        cache.update_builder(builder, ())
+        work(cache)
+    assert item.result.resource and len(builder.built) == 1
+
+
+@pytest.mark.parametrize("pattern", ["*", "*.b.c", "*-eu.b.c", "*.a.b.c", "*c", "*a.b.c", "*.x"])
+def test_a_wildcard_affects_the_hosts_that_it_covers(pattern: str) -> None:
+    builder = FakeBuilder()
+    cache, items = cache_of(builder), {}
+    for host in ("b.c", "a.b.c", "a-eu.b.c", "x.a.b.c"):
+        builder.basis = Basis(rules=frozenset((host,)))
+        items[host] = FakeSubscriber(cache, host).hold(LISTENER)
+        work(cache)
+    expected = {item for host, item in items.items() if covers(pattern, host)}
+    assert set(cache.config_dependents((), {pattern, "*.other.org"})) == expected

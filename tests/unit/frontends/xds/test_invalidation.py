@@ -232,3 +232,13 @@ def test_an_entry_that_is_not_built_yet_is_regrouped() -> None:
     item = cache.subscribe(cluster, cache.shared(cluster, client), NullSubscriber())
     assert Translation(new, SHOP).sharing(*cluster, client) != item.client
     assert item in scope_of_change(old, new).regrouped_entries(cache)
+
+
+def test_a_workload_is_compared_only_with_the_policies_of_its_namespace(monkeypatch) -> None:
+    # Otherwise one apply for all namespaces blocks the event loop for seconds.
+    compared = []
+    monkeypatch.setattr("kvstore.mesh.policies.matches_labels", lambda *it: compared.append(it))
+    added = [peer_authentication("a", "STRICT", namespace=it) for it in ("shop", *"abcdefgh")]
+    cache, _ = everything(Translation(Policies([]), SHOP), CLIENTS["payment"])
+    scope_of_change(Policies([]), Policies(added)).stale_entries(cache)
+    assert len(compared) == 1
