@@ -177,6 +177,8 @@ def _measure(session: Session, rows: Sequence[Row], etcd: Kind | None) -> None:
         clusters = {build: session.members(build, scratch, _FLAGS) for build in session.builds}
         if etcd is not None:
             clusters["etcd"] = make_cluster(scratch / "etcd", size=3, argv=etcd.argv, extra=_FLAGS)
+            if security is not None:
+                etcd.separate_http(clusters["etcd"])
         sides = {
             name: stack.enter_context(_running(name, cluster, security))
             for name, cluster in clusters.items()

@@ -26,7 +26,7 @@ from benchmarks.generator.transport import ConnectionSettings
 from benchmarks.security import Security
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
-from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.servers import Cluster, Server, free_ports, make_cluster
 
 __all__ = (
     "FLAGS", "Kind", "Side", "StoreError", "environment", "generate", "kinds", "memory_mb",
@@ -37,6 +37,7 @@ FLAGS = ("--quota-backend-bytes=8589934592",)
 """The flags for both servers, apart from names and addresses. All else is left at its default."""
 
 SETTLE_S = 60.0
+_HTTP_URLS = "--listen-client-http-urls"
 _OURS = (sys.executable, "-m", "kvstore.cli.main", "serve")
 
 
@@ -59,6 +60,18 @@ class Kind:
             command, capture_output=True, text=True, cwd=ROOT, env=environment(), check=False
         )
         return (done.stdout or done.stderr).strip().splitlines()[0]
+
+    def separate_http(self, cluster: Cluster) -> None:
+        """Moves etcd's HTTP API to its own TLS port, as etcd recommends for production.
+
+        On a shared TLS port, etcd serves gRPC through Go's HTTP server, which is much slower.
+        """
+        if self.name != "etcd":
+            return
+        usage = subprocess.run([*self.argv, "--help"], capture_output=True, text=True, check=False)
+        if _HTTP_URLS in usage.stdout + usage.stderr:  # old patch releases lack the flag
+            for server in cluster.servers:
+                server.extra += (f"{_HTTP_URLS}=https://127.0.0.1:{free_ports(1)[0]}",)
 
 
 def kinds() -> tuple[Kind, Kind]:
@@ -159,6 +172,8 @@ class Side:
         cluster = make_cluster(home, size=nodes, argv=kind.argv, extra=FLAGS)
         if protection is not None:
             protection.prepare(cluster)
+            if protection.authority:
+                kind.separate_http(cluster)
         with cluster:
             side = cls(kind, cluster, fresh)
             try:
