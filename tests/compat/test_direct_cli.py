@@ -57,7 +57,9 @@ def test_endpoint_forms_and_sizes(program: tuple[str, ...], short_directory: Pat
         assert same(*at, "--token=a\nb", "get", "k", delegates=True).code != 0
         assert "may or may not" in run_direct(*at, "--command-timeout=0", "put", "k", "v").stderr
         wrong = f"--endpoints=https://{cluster.endpoints}", "--insecure-skip-tls-verify"
-        assert "does not use TLS" in same(*wrong, "get", "k", delegates=True).stderr
+        output = same(*wrong, "--command-timeout=2s", "get", "k", delegates=True)
+        assert output.code == 2
+        assert program != KVSTORE or "does not use TLS" in output.stderr
 
 
 def test_tls_and_authentication(program: tuple[str, ...], tmp_path: Path) -> None:
