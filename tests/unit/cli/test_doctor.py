@@ -96,7 +96,7 @@ def test_missing_data_is_not_health(check: str) -> None:
 )
 def test_compaction_status_agrees_with_its_text(revision: int, start: str, label: str) -> None:
     observed = member("a", "etcd_debugging_mvcc_compact_revision 0", flags={}, revision=revision)
-    findings = run_checks(ClusterObservation(0, [observed]))["compaction"]
+    findings = run_checks(ClusterObservation(0, [observed], has_member_list=True))["compaction"]
     text = as_text({"compaction": findings})
     assert text.startswith(start)
     assert label in text
