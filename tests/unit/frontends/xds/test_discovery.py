@@ -103,7 +103,7 @@ class Member:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, len(FILES)))]
+    "seed", [1, *(pytest.param(it, marks=pytest.mark.slow) for it in (0, *range(2, len(FILES))))]
 )
 def test_a_long_lived_stream_equals_a_new_one(seed: int) -> None:
     rng, current = random.Random(seed), {}
