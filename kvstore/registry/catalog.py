@@ -40,7 +40,7 @@ from kvstore.registry.catalog_entries import (
 from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredKey, StoredResource
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
-from kvstore.registry.response_cache import ANY_SERVICE, CATALOG_TABLES, ResponseCache
+from kvstore.registry.response_cache import ANY_SERVICE, ResponseCache
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
@@ -80,7 +80,7 @@ class Catalog:
         None if any key may have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.responses: Final = ResponseCache()
-        """Cached responses of all read APIs. A change invalidates them as it is applied."""
+        """Cached responses of the read APIs. A change invalidates them as it is applied."""
         self.vacant: Final = VacantServices(node, self)
 
     # ---- reads ---------------------------------------------------------------------------
@@ -323,7 +323,7 @@ class Catalog:
             for change in changes:
                 removal_reason: Reason | None = None
                 if change.kind == DELETE and change.key.startswith(names.SERVICES_PREFIX):
-                    view = view or self._node.machine.view()
+                    view = view or self._node.machine.peek()
                     removal_reason = _removal_reason(view, change)
                 delta = self._content.take(change, removal_reason)
                 if self.responses.size:
@@ -350,8 +350,9 @@ class Catalog:
     def _invalidate(self, key: bytes, delta: Delta | None) -> None:
         """Removes the cached responses that depend on a key."""
         service = delta.name.of if delta is not None else _service_of(key)
-        self.responses.invalidate(key if service is None else service)
-        self.responses.invalidate(CATALOG_TABLES if service is None else ANY_SERVICE)
+        if service is not None:
+            self.responses.invalidate(service)
+            self.responses.invalidate(ANY_SERVICE)
 
     def _attach_expected(self, entry: CatalogEntry) -> None:
         expected = self._expected.get(entry.name)

@@ -1,4 +1,4 @@
-"""The response cache that all of a member's read APIs share.
+"""The response cache that a member's HTTP and gRPC read APIs share.
 
 Each API stores its values in its own `CacheSection`. All sections share one size limit, and the
 least recently used value is evicted first.
@@ -9,8 +9,6 @@ built now. The catalog invalidates these, and clears the cache when it reloads:
 
     a `ServiceName`    the service's instances, settings, self-preservation record or invalid keys
     `ANY_SERVICE`      the same for any service
-    a key, as bytes    another key that the catalog holds, such as a Consul node record
-    `CATALOG_TABLES`   any of those other keys
 
 The cache knows nothing about users or time. Callers authorize every request, and put permissions
 in the key if the content depends on them.
@@ -30,12 +28,11 @@ from kvstore.registry.limits import (
     CACHE_VALUE_SHARE,
 )
 
-__all__ = ("ANY_SERVICE", "CATALOG_TABLES", "CacheSection", "ResponseCache")
+__all__ = ("ANY_SERVICE", "CacheSection", "ResponseCache")
 
 V = TypeVar("V")
 
 ANY_SERVICE: Final = "any service"
-CATALOG_TABLES: Final = "catalog tables"
 
 
 class _Entry:
@@ -192,17 +189,6 @@ class CacheSection(Generic[V]):
         callers that keep a copy. Each positive result counts as a hit."""
         entry = self._entries.get(key)
         return entry.use if entry is not None and entry.value is value else lambda: False
-
-    def discard(self, key: Hashable) -> None:
-        """Removes a value, if there is one."""
-        entry = self._entries.get(key)
-        if entry is not None:
-            self._cache._remove(entry)
-
-    def clear(self) -> None:
-        """Removes all values of this section."""
-        for entry in list(self._entries.values()):
-            self._cache._remove(entry)
 
     def _store(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> None:
         entry = _Entry(self, key, depends_on)

@@ -43,7 +43,8 @@ def test_least_recently_used_value_is_evicted() -> None:
     assert cache.evictions == 1
     two.put("d", "too large", 20_000, ())
     assert (two.get("d"), len(one)) == (None, 2)
-    one.clear()
+    cache.invalidate("a")
+    cache.invalidate("b")
     assert cache.size == 0
 
 
