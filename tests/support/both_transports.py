@@ -26,7 +26,9 @@ class Output(NamedTuple):
 
 def _run(argv: tuple[str, ...], stdin: bytes, verbosity: str | None) -> Output:
     result = CliRunner().invoke(cli, argv, input=stdin, env={"GRPC_VERBOSITY": verbosity})
-    return Output(result.exit_code, result.stdout_bytes, result.stderr)
+    # grpcio has two timers for a TCP connection attempt, and reports whichever fires first.
+    stderr = result.stderr.replace("(connect() timed out)", "(tcp handshaker shutdown)")
+    return Output(result.exit_code, result.stdout_bytes, stderr)
 
 
 def run_grpcio(*argv: str, stdin: bytes = b"") -> Output:
