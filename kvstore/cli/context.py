@@ -120,6 +120,8 @@ class Session:
 
     def _arguments(self) -> dict[str, Any]:
         """Returns the client's keyword arguments for the global flags."""
+        from kvstore.client.base import milliseconds
+
         values = self._values
         return {
             "timeout": self.timeout_s,
@@ -128,8 +130,8 @@ class Session:
             **self._login,
             "shuffle": False,
             "channel_options": (
-                ("grpc.keepalive_time_ms", int(values["keepalive_time"] * 1000)),
-                ("grpc.keepalive_timeout_ms", int(values["keepalive_timeout"] * 1000)),
+                ("grpc.keepalive_time_ms", milliseconds(values["keepalive_time"])),
+                ("grpc.keepalive_timeout_ms", milliseconds(values["keepalive_timeout"])),
             ),
         }
 

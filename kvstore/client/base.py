@@ -52,6 +52,7 @@ __all__ = (
     "lease_clock",
     "may_be_tls",
     "method_on",
+    "milliseconds",
     "unknown_if_write",
 )
 
@@ -383,6 +384,11 @@ def unknown_if_write(effect: Effect) -> Outcome:
     return Outcome.NOT_APPLIED if effect is Effect.READ else Outcome.UNKNOWN
 
 
+def milliseconds(seconds: float) -> int:
+    """Converts a duration for a gRPC channel option, which is a 32-bit integer."""
+    return int(min(seconds * 1000, 2**31 - 1))
+
+
 def _channel_options(
     connect_timeout: float, server_name: str, extra: Sequence[tuple[str, Any]]
 ) -> list[tuple[str, Any]]:
@@ -394,7 +400,7 @@ def _channel_options(
         "grpc.use_local_subchannel_pool": 1,
         # Clusters are on internal networks, so ignore HTTP proxy settings.
         "grpc.enable_http_proxy": 0,
-        "grpc.min_reconnect_backoff_ms": int(connect_timeout * 1000),
+        "grpc.min_reconnect_backoff_ms": milliseconds(connect_timeout),
         "grpc.initial_reconnect_backoff_ms": 100,
         "grpc.max_reconnect_backoff_ms": int(RECONNECT_MAX_S * 1000),
         "grpc.keepalive_time_ms": int(PING_INTERVAL_S * 1000),

@@ -113,6 +113,9 @@ class Channel:
                     with suppress(ConnectionError):
                         unsent = output[sock.send(output) :]
                     output = unsent
+                    # A slow upload is not silence, and a ping waits behind it.
+                    wait_s = self._ping_timeout_s if pinged else self._ping_interval_s
+                    silent_until = time.monotonic() + wait_s
                     continue
                 data = sock.recv(_READ_BYTES)
             except OSError as error:

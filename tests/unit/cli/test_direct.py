@@ -12,9 +12,11 @@ import subprocess
 import sys
 import threading
 import typing
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from unittest import mock
 
 import h2.config
 import h2.connection
@@ -22,8 +24,11 @@ import h2.events
 import hpack
 import pytest
 
-from kvstore.cli.direct.http2 import OK_TRAILERS
+from kvstore.cli.direct import channel
+from kvstore.cli.direct.http2 import OK_TRAILERS, Http2Client
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.registry import Check, Instance
+from kvstore.client.tls import Tls
 from tests.support.both_transports import run_direct, same
 from tests.support.member_thread import MemberThread, member_thread
 from tests.support.time_limits import within_s
@@ -228,6 +233,27 @@ def test_keepalive_detects_a_server_that_hangs_during_a_write() -> None:
         output = run_direct(f"--endpoints={server.address}", *PATIENT, *flags, "put", "k", "v")
         released.set()
     assert "(ping timeout); the change may or may not have been applied" in output.stderr
+
+
+def test_keepalive_does_not_interrupt_a_slow_upload(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each write to the socket takes a second, and the server is silent until the last one."""
+    sock, http2 = mock.Mock(), Http2Client()
+    sock.send.side_effect = lambda data: min(len(data), 1000)
+    sock.recv.side_effect = [
+        struct.pack(">LBL", 7 << 8, 0, 1) + b"\0\0\0\0\2ok",
+        struct.pack(">LBL", len(OK_TRAILERS[0]) << 8 | 1, 5, 1) + OK_TRAILERS[0],
+    ]
+    http2.ready = True
+    monkeypatch.setattr(channel, "time", mock.Mock(monotonic=lambda: sock.send.call_count))
+    monkeypatch.setattr(channel.Channel, "_connect", lambda *_: (sock, http2))
+    options = defaultdict(lambda: 3000)
+    slow = channel.Channel(Endpoint.parse("127.0.0.1"), Tls(), options)
+    assert slow.call("/a", bytes(60_000), 100, ()) == b"ok"
+
+
+@pytest.mark.parametrize("flag", ["--dial-timeout", "--keepalive-time", "--keepalive-timeout"])
+def test_very_long_timeouts(member: MemberThread, flag: str) -> None:
+    assert same(f"--endpoints={member.address}", *PATIENT, f"{flag}=1000h", "get", "x").code == 0
 
 
 def test_a_write_fails_over_from_dead_and_hung_endpoints(member: MemberThread) -> None:
