@@ -35,6 +35,7 @@ from kvstore.frontends.consul.view import (
     topic_of,
 )
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.replays import parsed_target_bytes
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.consul import node_of, service_id_of
 from kvstore.model.foreign_names import label_of
@@ -126,7 +127,7 @@ async def serialize(value: Any, *, pretty: bool) -> SharedBody:
 
 def _sized(body: SharedBody, req: ConsulRequest) -> tuple[SharedBody, int]:
     """Returns a body with its estimated memory, allowing for its compressed form and its key."""
-    return body, len(body.raw) * 9 // 8 + 4 * len(req.request.raw_path)
+    return body, len(body.raw) * 9 // 8 + parsed_target_bytes(req.request)
 
 
 class ServiceReader:

@@ -9,6 +9,7 @@ the rest of the connection unscanned, so the two parsers cannot disagree about a
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections import Counter
 from typing import Any, Final
 from weakref import WeakSet
@@ -23,7 +24,7 @@ from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGr
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 from kvstore.security.settings import certificate_user
 
-__all__ = ("FastPath", "HttpConnection", "served_by_port")
+__all__ = ("FastPath", "HttpConnection", "aiohttp_mismatches", "served_by_port")
 
 
 class FastPath:
@@ -44,12 +45,16 @@ class FastPath:
     async def record(self, request: web.Request, response: web.StreamResponse) -> None:
         """Records an offered response. Must be the last `on_response_prepare` hook."""
         exchange = exchange_of(request)
-        if exchange is None or self.closed:
+        if exchange is None:
+            return
+        assert isinstance(request.protocol, HttpConnection)
+        request.protocol.exchange = None  # no later response may be recorded under its key
+        if self.closed:
             return
         replay = None
         if exchange.is_current and exchange.is_authorized and is_replayable(response):
             assert isinstance(response, web.Response)
-            replay = Replay(response, exchange.is_authorized, exchange.is_current)
+            replay = Replay(request, response, exchange.is_authorized, exchange.is_current)
             if not exchange.waited:
                 self.replays.put(exchange.key, replay)
         group, exchange.group = exchange.group, None
@@ -103,7 +108,7 @@ class HttpConnection(LimitedRequestHandler):
         """Requests whose head aiohttp has received and whose response it has not finished."""
         self._parked: ParkedQuery | None = None
         self.exchange: Exchange | None = None
-        """Belongs to the oldest unanswered request."""
+        """Belongs to the oldest unanswered request, until its response starts."""
 
     # ---- events --------------------------------------------------------------------------
 
@@ -253,3 +258,42 @@ class HttpConnection(LimitedRequestHandler):
     def _unpark(self, query: ParkedQuery) -> None:
         self._parked = None
         query.leave()
+
+
+_INHERITED: Final = (
+    "_close",
+    "_keepalive_timeout",
+    "_loop",
+    "_next_keepalive_close_time",
+    "_paused",
+)
+"""The private attributes of aiohttp's protocol that `HttpConnection` uses."""
+_OVERRIDDEN: Final = (
+    "_process_keepalive",
+    "connection_lost",
+    "connection_made",
+    "data_received",
+    "finish_response",
+)
+
+
+def aiohttp_mismatches() -> list[str]:
+    """Returns the members of aiohttp's protocol that are not what `HttpConnection` expects.
+
+    They are undocumented, so any release of aiohttp may remove them, change their parameters, or
+    add one with a name that `HttpConnection` uses. The fast path must not run in that case.
+    """
+    base = web.RequestHandler
+    mismatches = [name for name in _INHERITED if not hasattr(base, name)]
+    for name, member in vars(HttpConnection).items():
+        inherited = getattr(base, name, None)
+        if name in _OVERRIDDEN:
+            if not callable(inherited) or _parameters(inherited) != _parameters(member):
+                mismatches.append(name)
+        elif inherited is not None and not name.startswith("__"):
+            mismatches.append(name)
+    return mismatches
+
+
+def _parameters(method: Any) -> list[str]:
+    return list(inspect.signature(method).parameters)

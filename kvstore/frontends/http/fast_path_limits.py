@@ -10,6 +10,7 @@ __all__ = (
     "HEADS_MAX",
     "HEAD_BYTES_MAX",
     "JOINED_BYTES_MAX",
+    "PARSED_TARGET_FACTOR",
     "PIPELINED_MAX",
     "REPLAYS_BYTES_MAX",
     "REPLAY_BYTES_MAX",
@@ -30,7 +31,9 @@ REPLAYS_BYTES_MAX: Final = 64 * 1024 * 1024
 REPLAY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of one recorded response."""
 REPLAY_OVERHEAD_BYTES: Final = 2048
-"""Approximate size of a recorded response's key and checks."""
+"""Approximate size of a recorded response's key and checks, without parts of the request."""
+PARSED_TARGET_FACTOR: Final = 40
+"""Maximum memory per byte of a parsed request target. `?aa&ab&…` comes close to it."""
 SWEEP_S: Final = 60.0
 """A recorded response is dropped if it is not used between two sweeps."""
 JOINED_BYTES_MAX: Final = 64 * 1024

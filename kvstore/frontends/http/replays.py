@@ -15,7 +15,7 @@ from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
 
-__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable")
+__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable", "parsed_target_bytes")
 
 Check: TypeAlias = Callable[[], bool]
 ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
@@ -37,6 +37,17 @@ def is_replayable(response: web.StreamResponse) -> bool:
     )
 
 
+def parsed_target_bytes(request: web.Request) -> int:
+    """Returns the most memory that a request's path and parameters take in a cache key."""
+    return limits.PARSED_TARGET_FACTOR * len(request.raw_path)
+
+
+def _checks_bytes(request: web.Request) -> int:
+    """Estimates the memory of a response's checks, which refer to its cache key and its token."""
+    header_bytes = sum(len(value) for _, value in request.raw_headers)
+    return limits.REPLAY_OVERHEAD_BYTES + parsed_target_bytes(request) + header_bytes
+
+
 @lru_cache(maxsize=1)
 def _date_line(second: int) -> bytes:
     """Returns the Date header and the empty line that ends the headers."""
@@ -48,7 +59,9 @@ class Replay:
 
     __slots__ = ("_body", "_head", "is_authorized", "is_current", "size", "used")
 
-    def __init__(self, response: web.Response, is_authorized: Check, is_current: Check) -> None:
+    def __init__(
+        self, request: web.Request, response: web.Response, is_authorized: Check, is_current: Check
+    ) -> None:
         """`response` must satisfy `is_replayable`."""
         assert isinstance(response.body, bytes)
         lines = [f"{name}: {text}\r\n" for name, text in response.headers.items() if name != "Date"]
@@ -56,7 +69,7 @@ class Replay:
         self._body = response.body
         self.is_authorized = is_authorized
         self.is_current = is_current
-        self.size = len(self._head) + len(self._body) + limits.REPLAY_OVERHEAD_BYTES
+        self.size = len(self._head) + len(self._body) + _checks_bytes(request)
         self.used = True
         """Whether it has been used since the last sweep."""
 

@@ -9,13 +9,15 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 
+import aiohttp
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
 from kvstore.base.listeners import ConnectionListener
-from kvstore.frontends.http.connection import FastPath, HttpConnection
+from kvstore.frontends.http.connection import FastPath, HttpConnection, aiohttp_mismatches
 from kvstore.frontends.http.fast_path import TracingMiddleware
+from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 
 __all__ = ("PORT", "HttpServer")
 
@@ -71,9 +73,18 @@ class HttpServer:
         await self._runner.setup()
         server = self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
+        protocol: Callable[..., asyncio.Protocol] = partial(HttpConnection, self.fast_path)
+        if mismatches := aiohttp_mismatches():
+            protocol = LimitedRequestHandler
+            _LOG.warning(
+                "the fast path of the %s listener is disabled, because aiohttp %s has changed %s; "
+                "lookups are slower until you upgrade kvstore or install an earlier aiohttp",
+                self._port,
+                aiohttp.__version__,
+                ", ".join(mismatches),
+            )
         self._factory = partial(
-            HttpConnection,
-            self.fast_path,
+            protocol,
             server,
             loop=asyncio.get_running_loop(),
             access_log=None,

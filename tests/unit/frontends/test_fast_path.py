@@ -16,6 +16,7 @@ from kvstore.audit.settings import CHANGE
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http import server
 from kvstore.frontends.http.auditing import audit_middleware
+from kvstore.frontends.http.connection import HttpConnection, aiohttp_mismatches
 from kvstore.server.tracing.http_requests import tracing_middleware
 from kvstore.server.tracing.requests import Sampler
 from tests.fuzz.sockets import FakeSocket, settle
@@ -164,6 +165,36 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         site.change()
         await until(lambda: all(sock.closed for sock in (busy, *blocked)))
         assert [bodies(sock) for sock in blocked] == [[b"2 good None"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "member"),
+    [
+        ("_process_keepalive", "gone"),
+        ("_process_keepalive", lambda _self, _now: 0),
+        ("_user", "new"),
+    ],
+)
+@on_loop
+async def test_a_changed_aiohttp_serves_all_requests(
+    name: str, member: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert aiohttp_mismatches() == []
+    monkeypatch.setattr(web.RequestHandler, name, member, raising=False)
+    async with serving_site() as site:
+        assert [body for _, _, body in await site.talk([VALUE] * 2)] == [b"1  None"] * 2
+        assert site.handled == 2
+    assert f"has changed {name};" in caplog.text
+
+
+@on_loop
+async def test_a_response_is_recorded_only_for_its_own_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(HttpConnection, "finish_response")  # as if aiohttp no longer called it
+    async with serving_site() as site:
+        await site.talk([VALUE, get("/value", "Token: good")])
+        assert (await site.talk([VALUE]))[0][2] == b"1  None"
 
 
 async def block(site: Site, count: int, request: bytes = BLOCKING) -> list[FakeSocket]:

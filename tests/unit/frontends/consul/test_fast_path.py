@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -87,3 +88,22 @@ async def test_blocking_queries_get_one_shared_response(tmp_path: Path) -> None:
         path = f"health/service/web?index={await api.index('health/service/web')}&wait=10ms"
         assert [await api.get(path), await api.get(path)] == [[], []]
         assert fast.served == 9
+
+
+@on_loop
+async def test_the_size_of_a_recorded_response_includes_its_parameters(tmp_path: Path) -> None:
+    tags = "&".join(f"tag={n}" for n in range(500))
+    async with serving(tmp_path) as api:
+        await api.get("health/service/web")
+        replays = fast_path(api).replays
+        tracemalloc.start()
+        try:
+            for n in range(3):
+                await api.get(f"health/service/web?tag=x{n}&{tags}")
+            await api.register("web")  # leaves the cache keys to the recorded responses
+            counted, before = replays.size, tracemalloc.get_traced_memory()[0]
+            replays.clear()
+            freed = before - tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert counted / 10 < freed <= counted
