@@ -28,10 +28,8 @@ from kvstore.store.node.peer_rpc import (
     integers_of,
 )
 from kvstore.store.node.results import LeaseTimes
-from kvstore.store.statemachine import Job, Principal, StateView
+from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.features import AUTH
-from kvstore.store.statemachine.jobs import run
-from kvstore.store.storage.errors import StorageError
 
 __all__ = ("LeaseCalls",)
 
@@ -90,17 +88,17 @@ class LeaseCalls:
         elif self._core.renew_lease(lease_id, done):
             self._loop.wake()
 
-    def try_renew(self, lease_id: int, principal: Principal | None = None) -> int:
-        """Renews a lease if `principal` may do so and that needs no waiting.
+    def try_renew(self, lease_id: int) -> int:
+        """Renews a lease if that needs neither waiting nor a permission check.
 
-        Returns the TTL, or 0 if the caller must authorize the client and use `keep_alive`.
+        Returns the TTL, or 0 if the caller must use `keep_alive`. Permissions need a linearizable
+        read, because reusing a confirmation relies on clocks.
         """
         core = self._core
         if not core.is_leader or self._space.fenced or self._node.stopped:
             return 0
-        if core.applier.machine.auth.enabled and not self._permits(principal, lease_id):
+        if core.applier.machine.auth.enabled:
             return 0
-        # This also verifies that the local state, and therefore the check above, is current.
         ttl_s = core.try_renew(lease_id)
         if ttl_s:
             self._reconfirm_early()
@@ -117,24 +115,6 @@ class LeaseCalls:
 
     def _reconfirmed(self, _error: EtcdError | None) -> None:
         self._reconfirming = False
-
-    def _permits(self, principal: Principal | None, lease_id: int) -> bool:
-        """Returns whether the local state can be read now and allows `principal` to renew a
-        lease."""
-        core = self._core
-        machine = core.applier.machine
-        try:
-            if machine.auth.permissions(principal) is None:
-                return True
-            if core.jobs.paused or self._loop.is_turning():
-                return False
-            with machine.view() as view:
-                run(view.permit_leases(principal, (lease_id,), writing=True))
-        except (EtcdError, StorageError) as error:
-            # The regular read reports the denial, or stops the member if the store has failed.
-            error.__traceback__ = None
-            return False
-        return True
 
     def _method(self, permitted: bool) -> str:
         """Returns the RPC to call on the leader. Older versions support only RENEW."""

@@ -521,9 +521,9 @@ class Node:
         """Renews a lease (see `lease_calls`). `done` receives the TTL, or 0 if it is not found."""
         self._leases.keep_alive(lease_id, done, permitted)
 
-    def try_renew(self, lease_id: int, principal: Principal | None = None) -> int:
-        """Renews a lease if that is permitted and needs no waiting. Returns the TTL, or else 0."""
-        return self._leases.try_renew(lease_id, principal)
+    def try_renew(self, lease_id: int) -> int:
+        """Renews a lease if that needs no waiting. Returns the TTL, or 0 if it was not renewed."""
+        return self._leases.try_renew(lease_id)
 
     def renew_leases(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False

@@ -23,6 +23,7 @@ class FloodDetector:
         "_frames",
         "_frames_progress",
         "_frames_since",
+        "_late_resets",
         "_resets",
         "_resets_opened",
         "_resets_since",
@@ -31,7 +32,7 @@ class FloodDetector:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._frames = self._frames_progress = 0
-        self._resets = self._resets_opened = 0
+        self._resets = self._resets_opened = self._late_resets = 0
         self._frames_since = self._resets_since = clock()
 
     def frame(self, progress: int, weight: int = 1) -> None:
@@ -48,9 +49,16 @@ class FloodDetector:
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many pings or empty frames")
         self._frames, self._frames_since, self._frames_progress = 0, now, progress
 
-    def reset(self, opened: int) -> None:
+    def reset(self, opened: int, *, late: bool) -> None:
         """Counts a client reset, given the total number of streams `opened`. Raises Http2Error if
-        the limit is exceeded."""
+        the limit is exceeded.
+
+        A `late` reset follows the stream's response, which is how Go's KeepAliveOnce closes every
+        stream. One such reset per stream is free.
+        """
+        if late and self._late_resets < opened:
+            self._late_resets += 1
+            return
         self._resets += 1
         completed = opened - self._resets_opened - self._resets
         if self._resets <= limits.RESETS + max(completed, 0):

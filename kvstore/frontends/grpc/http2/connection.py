@@ -114,6 +114,11 @@ class Connection(Output):
         self._flood_detector = FloodDetector(clock)
         self._pings = PingPolicy(clock, min_ping_s)
         self._last_id = 0
+        self._opened = 0
+        """The number of streams opened. It does not follow from their IDs, which may have gaps."""
+        self._earlier_id = 0
+        """The last stream opened before the current read. The client cannot have seen a response on
+        a later one."""
         self._block: bytearray | None = None
         self._block_owner = (0, 0)
         self._block_frames = 0
@@ -138,6 +143,7 @@ class Connection(Output):
         if self.finished:
             return
         self._busy = True
+        self._earlier_id = self._last_id
         try:
             if self._preface:
                 data = self._read_preface(data)
@@ -236,13 +242,13 @@ class Connection(Output):
 
     def traffic(self) -> tuple[str, int, int]:
         """Returns the peer, and the numbers of requests started and frames sent so far."""
-        return self.peer, (self._last_id + 1) // 2, self._frames_sent
+        return self.peer, self._opened, self._frames_sent
 
     # Frame handlers.
 
     @property
     def _progress(self) -> int:
-        return self._last_id // 2 + self._frames_sent
+        return self._opened + self._frames_sent
 
     def _data(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
@@ -312,6 +318,7 @@ class Connection(Output):
             self._trailers(flags, stream_id, block)
             return
         self._last_id = stream_id
+        self._opened += 1
         request, timeout_s = self._decoder.read(block)
         if request.method is None or len(self.streams) >= self._max_streams or self.draining:
             self._reject(flags, stream_id, request)
@@ -362,10 +369,12 @@ class Connection(Output):
         if len(payload) != 4:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid RST_STREAM length")
         self._check_opened(stream_id)
-        self._flood_detector.reset(self._last_id // 2)
+        stream = self.streams.get(stream_id)
+        late = stream_id <= self._earlier_id and (stream is None or stream.responded)
+        self._flood_detector.reset(self._opened, late=late)
         self._dropped.pop(stream_id, None)
-        stream = self.streams.pop(stream_id, None)
         if stream is not None:
+            del self.streams[stream_id]
             stream.lost()
 
     def _window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:

@@ -115,7 +115,7 @@ RESETS = 10_000
 """Maximum client resets per period, plus one for each stream that was not reset.
 
 This is high enough for a busy client whose deadlines all expire together, and low enough to stop a
-rapid reset attack.
+rapid reset attack. A reset that follows the stream's response does not count.
 """
 
 FLOOD_PERIOD_S = 10.0

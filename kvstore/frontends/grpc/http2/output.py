@@ -44,6 +44,10 @@ class Stream(Protocol):
     def delta(self) -> int:
         """The send window, relative to the client's initial window."""
 
+    @property
+    def responded(self) -> bool:
+        """Whether the response has started."""
+
     def data(self, payload: bytes, size: int, end: bool) -> None:
         """Handles a DATA frame, given its payload, its flow-controlled size and its END_STREAM
         flag."""

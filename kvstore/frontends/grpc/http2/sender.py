@@ -220,5 +220,9 @@ class SendingStream:
     def delta(self) -> int:
         return self._sender.delta
 
+    @property
+    def responded(self) -> bool:
+        return self._sender.started
+
     def increase_window(self, increment: int) -> bool:
         return self._sender.increase_window(increment)

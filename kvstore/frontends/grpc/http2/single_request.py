@@ -289,6 +289,10 @@ class UnaryCall(_SingleRequest):
         self._connection.write_headers(self._stream_id, block, end_stream=True)
         self._connection.end(self._stream_id)
 
+    @property
+    def responded(self) -> bool:
+        return False
+
     def increase_window(self, increment: int) -> bool:
         self._delta += increment
         return self._delta + self._connection.initial_window <= MAX_WINDOW
@@ -358,6 +362,10 @@ class StreamCall(_SingleRequest):
     @property
     def delta(self) -> int:
         return self._sender.delta
+
+    @property
+    def responded(self) -> bool:
+        return self._sender.started
 
     def increase_window(self, increment: int) -> bool:
         return self._sender.increase_window(increment)

@@ -191,7 +191,7 @@ class _KeepAliveSession(OrderedSession):
             except LoginNotAppliedError:
                 self._start_task(self._renew_after_login(self._enqueue(header)))
                 return
-        ttl_s = node.try_renew(request.lease_id, principal)
+        ttl_s = node.try_renew(request.lease_id)
         if not ttl_s:
             self._renew(self._enqueue(header), principal)
             return
@@ -207,7 +207,7 @@ class _KeepAliveSession(OrderedSession):
         return renewal
 
     def _renew(self, renewal: _Renewal, principal: Principal | None) -> None:
-        """Renews a lease that needs the leader, a quorum or a permission check that must wait."""
+        """Renews a lease that needs the leader, a quorum or a permission check."""
         lease_id = renewal.request.lease_id
         if self._authenticator.auth.enabled:
             renewal.principal = principal

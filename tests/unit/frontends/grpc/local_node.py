@@ -285,7 +285,7 @@ class LocalNode:
         else:
             self.lease_keep_alive(lease_id, done, True)
 
-    def try_renew(self, lease_id: int, principal: Principal | None = None) -> int:
+    def try_renew(self, lease_id: int) -> int:
         return 0 if self.machine.auth.enabled else self._renew(lease_id)
 
     def _renew(self, lease_id: int) -> int:

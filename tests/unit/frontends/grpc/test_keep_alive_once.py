@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 import hpack
+import pytest
 
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, Code
-from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
 from kvstore.frontends.grpc.http2.dispatch import Dispatcher
@@ -47,11 +48,15 @@ class GoClient:
 
     def send(self, lease: int, metadata: dict[str, str]) -> None:
         """Opens a stream and sends one request."""
+        self.connection.feed(self.request(lease, metadata))
+
+    def request(self, lease: int, metadata: dict[str, str]) -> bytes:
+        """Returns the frames of a request on a new stream."""
         self._stream_id += 2
         head = {":method": "POST", ":scheme": "http", ":path": PATH}
         block = self._encoder.encode(head | {"content-type": "application/grpc"} | metadata)
         message = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
-        self.connection.feed(
+        return (
             frames.headers(self._stream_id, block, end_stream=False)
             + frames.data_head(PREFIX_BYTES + len(message), self._stream_id)
             + PREFIX.pack(0, len(message))
@@ -73,10 +78,13 @@ class GoClient:
         return results
 
     def cancel(self) -> None:
-        self.connection.feed(
-            frames.data_head(0, self._stream_id, frames.END_STREAM)
-            + frames.rst_stream(self._stream_id, ErrorCode.CANCEL)
-        )
+        self.connection.feed(self.half_close() + self.reset())
+
+    def half_close(self) -> bytes:
+        return frames.data_head(0, self._stream_id, frames.END_STREAM)
+
+    def reset(self) -> bytes:
+        return frames.rst_stream(self._stream_id, ErrorCode.CANCEL)
 
     async def keep_alive_once(self, lease: int, token: str = "") -> int | str:
         self.send(lease, {"token": token} if token else {})
@@ -125,6 +133,37 @@ async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_pat
 
 
 @on_leaping_loop
+async def test_only_resets_that_do_not_follow_a_response_are_a_flood(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "RESETS", 20)
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease = await grant(node, 600)
+        client, pipelined, impatient, skipping = (GoClient(node) for _ in range(4))
+        for number in range(100):
+            client.send(lease, {})
+            assert await until(client.receive) == [600]
+            client.connection.feed(client.half_close())
+            if number % 2:  # the server closes the stream before the reset arrives
+                client.connection.pump()
+                client.connection.flushed()
+            client.connection.feed(client.reset())
+        assert not client.connection.finished
+        client.connection.feed(client.reset() * 200)
+        assert client.connection.finished
+        for _ in range(25):
+            pipelined.connection.feed(pipelined.request(lease, {}) + pipelined.reset())
+            impatient.send(lease + 1, {})  # an unknown lease gets no immediate response
+            impatient.cancel()
+            skipping._stream_id += 100  # unused stream IDs must not raise the allowance
+            skipping.connection.feed(skipping.request(lease, {}) + skipping.reset())
+        for flooder in (pipelined, impatient, skipping):
+            assert flooder.connection.out[-1].endswith(b"too many stream resets")
+            assert not flooder.connection.streams
+
+
+@on_leaping_loop
 async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
@@ -140,7 +179,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
         clients, token = await enable_auth(nodes)
         leader = clients[0]
         lease = await grant_as_member(leader.node, 600)
-        attached, granted, immediate = False, False, 0
+        attached = granted = False
         for _ in range(40):
             writer = rng.choice(clients)
             step = rng.choice(("attach", "grant", "login"))
@@ -160,11 +199,6 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
             expected = PERMISSION_DENIED.message if attached and not granted else 600
             for client in rng.sample(clients, 3):
                 assert await client.keep_alive_once(lease, token) == expected
-            leader.send(lease, {"token": token})
-            immediate += bool(leader.connection.out)
-            assert await until(leader.receive) == [expected]
-            leader.cancel()
-        assert immediate, "the leader never renewed without waiting"
         for client in clients:
             assert await client.keep_alive_once(lease + 1, token) == 0
             assert await client.keep_alive_once(lease) == USER_EMPTY.message
@@ -234,3 +268,26 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
             leader.try_renew(lease)
             await asyncio.sleep(lifetime_s / 20)
         assert leader.try_renew(lease) == 0
+
+
+@on_leaping_loop
+async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        (old, follower, _), token = await enable_auth(nodes)
+        lease = await grant_as_member(old.node, 600)
+        assert await old.keep_alive_once(lease, token) == 600
+        # A paused virtual machine receives nothing, and may see no time pass.
+        core = old.node.running.core
+        paused_at, paused_wall = core.rounds.confirmed_at, core.rounds._confirmed_wall
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(core, "clock", lambda: paused_at)
+            patch.setattr(core.rounds, "_wall_s", lambda: paused_wall)
+            patch.setattr(core, "tick", lambda: None)
+            patch.setattr(core, "receive", lambda _messages: None)
+            await until(lambda: follower.node.leader_id not in (0, old.node.member_id), 30)
+            await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
+            assert old.node.is_leader
+            old.send(lease, {"token": token})
+            assert not old.receive()
+        (result,) = await until(old.receive)
+        assert isinstance(result, str)
