@@ -126,11 +126,12 @@ class AgentWrites:
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         check_requests = parse_service_checks(body, service_id, name)
         node = self._node(req)
-        await self._registrar.register(
-            instance_of({**body, "ID": service_id, "Service": name}, node),
-            check_requests,
-            replace_checks=req.flag("replace-existing-checks"),
+        requested = instance_of({**body, "ID": service_id, "Service": name}, node)
+        replace_checks = req.flag("replace-existing-checks")
+        register = partial(
+            self._registrar.register, requested, check_requests, replace_checks=replace_checks
         )
+        await self._registrar.on_current_state(register, requested, check_requests)
         if sidecar is None:
             return EMPTY
         _LOG.warning(
@@ -166,6 +167,7 @@ class AgentWrites:
                 "Invalid check: the cluster runs only service checks; set ServiceID or use a TTL "
                 "check",
             )
+        await self._registrar.catch_up()
         if not await self._registrar.add_check(self._node(req), service_id, check_request):
             raise ApiError(HTTPStatus.NOT_FOUND, f'ServiceID "{service_id}" does not exist')
         return EMPTY

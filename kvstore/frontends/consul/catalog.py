@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 
@@ -33,6 +35,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.consul import instance_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.registry.authorization import may_read
 
@@ -159,9 +162,23 @@ class CatalogEndpoints:
             requested = instance_of(service, name, address)
         service_id = service["ID"] if service is not None else None
         checks = await self._checks(body, service_id)
-        await self._view.settle()
+        own = [check for owner, check in checks if owner == service_id]
+        store = partial(self._store, body, service, requested, checks)
+        await self._registrar.on_current_state(store, requested, own)
+        return ConsulResult(True)
+
+    async def _store(
+        self,
+        body: dict[str, Any],
+        service: Mapping[str, Any] | None,
+        requested: Instance | None,
+        checks: Sequence[tuple[str, CheckRequest]],
+        term: int,
+    ) -> None:
+        """Stores the node, checks and service of a valid registration."""
+        name, address = body["Node"], body.get("Address", "")
+        service_id = service["ID"] if service is not None else None
         node = self._view.node(name)
-        caught_up = False
         if not (body.get("SkipNodeUpdate") and node is not None):
             if not address:
                 raise _server_error("Must provide address if SkipNodeUpdate is not set")
@@ -173,7 +190,7 @@ class CatalogEndpoints:
                 body.get("TaggedAddresses") or None,
                 external=True,
             )
-            caught_up = await self._registrar.register_node(node)
+            await self._registrar.register_node(node)
         elif service is not None and node.address != address:
             requested = instance_of(service, name, node.address)
         # A service is written together with its checks and after those of its node. Otherwise an
@@ -185,11 +202,10 @@ class CatalogEndpoints:
                 await self._store_result(name, check)
         if requested is not None:
             own = [check for owner, check in checks if owner == service_id]
-            stored = await self._registrar.register(requested, own, caught_up=caught_up)
+            stored = await self._registrar.register(requested, own, term)
             for check in own:
                 if not has_result(stored, check):
                     await self._store_result(name, check)
-        return ConsulResult(True)
 
     def _check_datacenter(self, body: dict[str, Any]) -> None:
         datacenter = body.get("Datacenter") or self._datacenter

@@ -175,21 +175,17 @@ class NodeKeys:
 
     async def change(
         self, name: str, change: NodeUpdate, batcher: WriteBatcher
-    ) -> tuple[ConsulNode | None, bool]:
-        """Updates a node's record with compare-and-swap, retrying on conflict.
-
-        Returns the new record and whether a log entry was needed. If so, this member has applied
-        everything that was committed before the call.
-        """
-        for attempt in range(limits.NODE_ATTEMPTS):
+    ) -> ConsulNode | None:
+        """Updates a node's record with compare-and-swap, retrying on conflict."""
+        for _ in range(limits.NODE_ATTEMPTS):
             before = self.nodes.get(name)
             after = change(before)
             if after == before:
-                return before, attempt > 0
+                return before
             written = await self._write(node_key(name), before, after, batcher)
             await self.refresh()
             if written:
-                return after, True
+                return after
         raise CONTENDED
 
     async def _write(

@@ -1,13 +1,14 @@
 """Applies Consul service, node and check registrations to the registry.
 
 A service is identified by its node and ID. It may have just been registered through another member,
-so this member catches up before reporting that a service does not exist.
+so this member catches up before reporting that a service does not exist. It also catches up before
+a change that its own state could make look redundant, which it would acknowledge without a write.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import reduce
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -68,6 +69,11 @@ class Registrar:
 
     # ---- lookup --------------------------------------------------------------------------
 
+    async def catch_up(self) -> None:
+        """Waits until the view reflects every change committed before this call."""
+        await self._registry.catalog.catch_up()
+        await self._view.settle()
+
     async def find(self, node: str, service_id: str) -> CatalogEntry | None:
         """Returns a service by node and ID, or None."""
         return await self._find_with_catch_up(lambda: self._view.find(node, service_id))
@@ -77,8 +83,7 @@ class Registrar:
         await self._view.settle()
         found = find()
         if found is None:
-            await self._registry.catalog.catch_up()
-            await self._view.settle()
+            await self.catch_up()
             found = find()
         return found
 
@@ -102,39 +107,50 @@ class Registrar:
 
     # ---- services --------------------------------------------------------------------------
 
+    async def on_current_state(
+        self,
+        write: Callable[[int], Awaitable[T]],
+        requested: Instance | None,
+        check_requests: Sequence[CheckRequest],
+    ) -> T:
+        """Calls `write`, which must be idempotent, once the view is current.
+
+        `write` must pass its argument to `register`, with `requested` and `check_requests`. For a
+        new service on the leader, that is a term, and replaces the read round.
+        """
+        # Further TTL checks get their leases before the service is written.
+        writes_once = len(check_requests) < 2 or not any(
+            each.definition.ttl_s for each in check_requests
+        )
+        if requested is not None and writes_once and (term := caught_up_term(self._member)):
+            await self._registry.catalog.wait_in_sync()
+            await self._view.settle()
+            if self._view.find(node_of(requested), service_id_of(requested)) is None:
+                try:
+                    return await write(term)
+                except EtcdError as error:
+                    if error != TERM_ENDED:
+                        raise
+                    detach(error)
+        await self.catch_up()
+        return await write(0)
+
     async def register(
         self,
         requested: Instance,
         check_requests: Sequence[CheckRequest],
+        term: int,
         *,
         replace_checks: bool = False,
-        caught_up: bool = False,
     ) -> Instance:
         """Registers or updates a service from `instance_of`, and returns it as it was stored.
 
-        With `caught_up`, this member has applied everything that was committed before the request
-        arrived. Raises `ValidationError`, `ApiError` or `EtcdError`.
+        `term` comes from `on_current_state`. Raises `ValidationError`, `ApiError` or `EtcdError`.
         """
         node, service_id = node_of(requested), service_id_of(requested)
         async with self._lock(node, service_id):
-            # Further TTL checks get their leases before the service is written.
-            writes_once = len(check_requests) < 2 or not any(
-                each.definition.ttl_s for each in check_requests
-            )
-            term = caught_up_term(self._member) if writes_once and not caught_up else 0
-            if caught_up or term:
-                await self._registry.catalog.wait_in_sync()
-                await self._view.settle()
-            else:
-                await self.find(node, service_id)
-            try:
-                stored = await self._register(requested, check_requests, replace_checks, term)
-            except EtcdError as error:
-                if error != TERM_ENDED:
-                    raise
-                detach(error)
-                await self.find(node, service_id)
-                stored = await self._register(requested, check_requests, replace_checks, 0)
+            await self._view.settle()
+            stored = await self._register(requested, check_requests, replace_checks, term)
         await self._remove_from_others(node, service_id, check_requests)
         return stored
 
@@ -145,10 +161,12 @@ class Registrar:
         replace_checks: bool,
         term: int,
     ) -> Instance:
-        """Merges a registration with the view's state and stores it. If there is a `term`, a
-        service that the view lacks is stored only in that term."""
+        """Merges a registration with the view's state and stores it. If there is a `term`, it
+        stores only a new service, and only in that term."""
         node, service_id = node_of(requested), service_id_of(requested)
         entry = self._view.find(node, service_id)
+        if term and entry is not None:
+            raise TERM_ENDED  # there may be nothing to write, so the term would not be confirmed
         before = entry.instance if entry is not None else None
         if before is not None and before.service != requested.service:
             # A service with the same ID from another API may be a different application.
@@ -159,7 +177,7 @@ class Registrar:
         stored_node = self._keys.nodes.get(node)
         if stored_node is not None:  # never routable on an unhealthy node, even briefly
             new = after_node_check(new, *stored_node.worst(), now_ms)
-        previous = IF_TERM.set(term if entry is None else 0)
+        previous = IF_TERM.set(term)
         try:
             stored = await self._put(new, before)
         finally:
@@ -208,17 +226,20 @@ class Registrar:
     async def deregister(self, node: str, service_id: str) -> bool:
         """Deregisters a service. Returns False if it does not exist."""
         async with self._lock(node, service_id):
-            entry = await self.find(node, service_id)
-            if entry is None:
-                return False
-            removed = (await self._registry.deregister(entry.name)).last is not None
-            await self._revoke_checks(entry.instance)
-            return removed
+            for _ in range(2):  # it may just have been renamed through another member
+                entry = await self.find(node, service_id)
+                if entry is None:
+                    break
+                if (await self._registry.deregister(entry.name)).last is not None:
+                    await self._revoke_checks(entry.instance)
+                    return True
+            return False
 
     async def set_maintenance(self, node: str, service_id: str, reason: str | None) -> bool:
         """Enables maintenance mode for a service, or disables it if `reason` is None. Returns False
         if the service does not exist."""
-        entry = await self.find(node, service_id)
+        await self.catch_up()
+        entry = self._view.find(node, service_id)
         if entry is None:
             return False
         await self._set_maintenance(entry.valid_instance, reason)
@@ -240,12 +261,11 @@ class Registrar:
 
     # ---- nodes -----------------------------------------------------------------------------
 
-    async def register_node(self, node: ConsulNode) -> bool:
+    async def register_node(self, node: ConsulNode) -> None:
         """Registers a node or updates its attributes, retaining its checks. As in Consul, it
         replaces a node that has the same ID and another name.
 
-        Returns whether it needed a log entry, in which case this member has caught up. Raises
-        `ValidationError` if the address is not valid for the node's services.
+        Raises `ValidationError` if the address is not valid for the node's services.
         """
         note(node=node.name)
 
@@ -264,7 +284,7 @@ class Registrar:
             replaced = self._keys.with_id(node.id)
         for name in replaced:
             self._permit_deregistering(name)
-        _, caught_up = await self._keys.change(
+        await self._keys.change(
             node.name,
             lambda before: node if before is None else before.with_attributes(node),
             self._batcher,
@@ -280,11 +300,10 @@ class Registrar:
                     else instance
                 ),
             )
-        return caught_up
 
     async def deregister_node(self, node: str) -> None:
         """Deregisters a node with all its services and checks."""
-        await self._view.settle()
+        await self.catch_up()
         self._permit_deregistering(node)
         for entry in self._view.on_node(node):
             if node_of(entry.valid_instance) == node:
@@ -313,11 +332,12 @@ class Registrar:
             after = (before or ConsulNode(node, node))._replace(maintenance=reason)
             return after if after.has_state else None
 
+        await self.catch_up()
         await self._change_node(node, change)
 
     async def _change_node(self, name: str, change: ChangeNode) -> None:
         """Updates a node's record and then propagates the change to its services."""
-        stored, _ = await self._keys.change(name, change, self._batcher)
+        stored = await self._keys.change(name, change, self._batcher)
         after = stored or ConsulNode(name, name)
         await self._view.settle()
         for entry in self._view.on_node(name):
@@ -410,6 +430,7 @@ class Registrar:
     async def remove_check(self, node: str, check_id: str) -> bool:
         """Removes a node or service check. Removing a maintenance check ends maintenance mode.
         Returns False if the check does not exist."""
+        await self.catch_up()
         found = await self._with_check(node, check_id)
         if found is not None:
             await self._remove_checks(found, (check_id,), moved=False)

@@ -52,10 +52,10 @@ async def test_writes_and_reads_per_request(
             return registry.node.revision - revision, len(rounds)
 
         assert await cost(body("n")) == (2, 0)
-        assert await cost(body("n")) == (0, 0)
-        assert await cost(body("n", NodeMeta={}, TaggedAddresses={})) == (0, 0)
+        assert await cost(body("n")) == (0, 1)
+        assert await cost(body("n", NodeMeta={}, TaggedAddresses={})) == (0, 1)
         assert await cost(body("n", "second")) == (1, 0)
-        assert await cost(body("n", output="changed")) == (1, 0)
+        assert await cost(body("n", output="changed")) == (1, 1)
 
         await api.put("catalog/register", body("n", "long", "x" * (CHECK_OUTPUT_BYTES_MAX + 1)))
         outputs = {each["ServiceID"]: each["Output"] for each in await api.get("health/node/n")}
@@ -107,10 +107,11 @@ async def test_a_deposed_leader_does_not_register_from_its_stale_state(
         await old.node.move_leader(heir.node.member_id, 10)
         other = next(each for each in "abc" if each != name)
         renamed = {"Service": {"ID": "web", "Service": "former"}, "Check": None}
-        await api(other).put("catalog/register", body("n", **renamed))
+        await api(other).put("catalog/register", body("n", **renamed, NodeMeta={"former": "yes"}))
         released.set()
         await late
         assert list(await api.get("catalog/services?consistent")) == ["web"]
+        assert not (await api.get("catalog/node/n"))["Node"]["Meta"]
 
 
 @on_loop

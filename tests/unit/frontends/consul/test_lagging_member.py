@@ -1,0 +1,84 @@
+"""Consul writes through a member that has not applied another member's acknowledged write."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.unit.frontends.consul.api import ConsulClient, serving
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+REGISTER, DEREGISTER = "catalog/register", "catalog/deregister"
+NODE = {"Node": "n", "Address": "10.0.0.1"}
+WEB = {**NODE, "Service": {"ID": "web", "Service": "web"}}
+DB = {**NODE, "Service": {"ID": "db", "Service": "db"}}
+RENAMED = {**NODE, "Service": {"ID": "web", "Service": "www"}}
+REMOVE_WEB = {"Node": "n", "ServiceID": "web"}
+DOWN = {**WEB, "Check": {"Name": "up", "ServiceID": "web", "Status": "critical"}}
+UP = {**WEB, "Check": {"Name": "up", "ServiceID": "web", "Status": "passing"}}
+
+AGENT_WEB = ("agent/service/register", {"Name": "web"})
+MAINTAIN_WEB, MAINTAIN_NODE = "agent/service/maintenance/web?enable=", "agent/maintenance?enable="
+ADD_CHECK = ("agent/check/register", {"Name": "up", "TTL": "1h"})
+REMOVE_CHECK = ("agent/check/deregister/up", {})
+
+Write = tuple[str, dict[str, Any]]
+CASES: dict[str, tuple[Write, Write, Write]] = {
+    "service": ((REGISTER, WEB), (DEREGISTER, REMOVE_WEB), (REGISTER, WEB)),
+    "node": ((REGISTER, NODE), (DEREGISTER, NODE), (REGISTER, NODE)),
+    "check status": ((REGISTER, DOWN), (REGISTER, UP), (REGISTER, DOWN)),
+    "new node": ((DEREGISTER, NODE), (REGISTER, WEB), (DEREGISTER, NODE)),
+    "node with a new service": ((REGISTER, WEB), (REGISTER, DB), (DEREGISTER, NODE)),
+    "renamed service": ((REGISTER, WEB), (REGISTER, RENAMED), (DEREGISTER, REMOVE_WEB)),
+    "agent service": (AGENT_WEB, ("agent/service/deregister/web", {}), AGENT_WEB),
+    "service maintenance": (AGENT_WEB, (MAINTAIN_WEB + "true", {}), (MAINTAIN_WEB + "false", {})),
+    "node maintenance": (AGENT_WEB, (MAINTAIN_NODE + "true", {}), (MAINTAIN_NODE + "false", {})),
+    "node check": (ADD_CHECK, REMOVE_CHECK, ADD_CHECK),
+}
+"""A write that all members have applied, one that a follower has not, and the last write."""
+
+
+async def state(api: ConsulClient) -> Any:
+    nodes = [each["Node"] for each in await api.get("catalog/nodes?consistent")]
+    checks = [(each["CheckID"], each["Status"]) for each in await api.get("health/state/any")]
+    return nodes, await api.get("catalog/services"), checks
+
+
+async def reset(api: ConsulClient) -> None:
+    for node in await api.get("catalog/nodes?consistent"):
+        await api.put(DEREGISTER, {"Node": node["Node"]})
+
+
+@asynccontextmanager
+async def lagging(api: ConsulClient, name: str) -> AsyncIterator[None]:
+    """Stops a member from applying entries, until a moment after the block."""
+    await api(name).get("catalog/nodes?consistent")
+    applier = api.opened.world.registries[name].node.running.core.applier
+    applier.pause()
+    yield
+    asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)
+
+
+@on_leaping_loop
+async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        world = api.opened.world
+        names = {each: name for name, each in world.registries.items()}
+        leader, follower = names[await world.leader()], names[await world.follower()]
+        results, expected = {}, {}
+        for case, (first, missed, last) in CASES.items():
+            await reset(api(leader))
+            for write in (first, missed, last):
+                await api(leader).put(*write)
+            expected[case] = await state(api(leader))
+
+            await reset(api(leader))
+            await api(leader).put(*first)
+            async with lagging(api, follower):
+                await api(leader).put(*missed)
+            await api(follower).put(*last)
+            results[case] = await state(api(follower))
+        assert results == expected
