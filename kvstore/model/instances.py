@@ -273,8 +273,10 @@ _COMPACT: Final = json.JSONEncoder(
 
 
 def _json(instance: Instance) -> str:
-    """Serializes `to_json`, with a much faster path for instances that have only known fields."""
-    if instance.extra or instance.checks:
+    """Serializes `to_json`, with a faster path for instances that have only known fields and
+    Consul's."""
+    extra = instance.extra
+    if instance.checks or (extra and (len(extra) > 1 or "consul" not in extra)):
         data = to_json(instance)
         if instance.checks:
             del data["checks"]
@@ -286,6 +288,7 @@ def _json(instance: Instance) -> str:
     if instance.registered_ms != instance.changed_ms:
         registered_at = rfc3339(instance.registered_ms)
     check = "" if instance.check is None else f'"check":{_COMPACT.encode(dict(instance.check))},'
+    consul = f'"consul":{_COMPACT.encode(extra["consul"])},' if extra else ""
     drain = "" if instance.drain_s is None else f'"drain_s":{instance.drain_s},'
     lease = f'"lease":"{instance.lease:x}",' if instance.lease else ""
     metadata = _COMPACT.encode(dict(instance.metadata)) if instance.metadata else "{}"
@@ -293,8 +296,9 @@ def _json(instance: Instance) -> str:
     ports = ",".join([f"{quoted(name)}:{port}" for name, port in sorted(instance.ports.items())])
     tags = ",".join([quoted(tag) for tag in instance.tags])
     return (
-        f'{{"address":{quoted(instance.address)},"changed_at":"{changed_at}",{check}{drain}'
-        f'"grace_s":{instance.grace_s},"id":{quoted(instance.id)},{lease}"metadata":{metadata},'
+        f'{{"address":{quoted(instance.address)},"changed_at":"{changed_at}",{check}{consul}'
+        f'{drain}"grace_s":{instance.grace_s},"id":{quoted(instance.id)},{lease}'
+        f'"metadata":{metadata},'
         f'"namespace":{quoted(instance.namespace)},"override":{override},"port":{instance.port},'
         f'"ports":{{{ports}}},"reason":{{"code":{quoted(code)},"text":{quoted(text)}}},'
         f'"region":{quoted(instance.region)},"registered_at":"{registered_at}",'

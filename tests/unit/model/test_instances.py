@@ -109,7 +109,9 @@ def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
 @given(instances)
 def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
     # Instances without rare fields use a different serialization path.
-    for each in (given_._replace(check=None, checks=(), extra={}), given_):
+    plain = given_._replace(check=None, checks=(), extra={})
+    consul = given_._replace(checks=(), extra={"consul": {"node": "né", "id": "a", "own": False}})
+    for each in (plain, consul, given_):
         value = encode(each)
         data = json.loads(value)
         visible = json.loads(json.dumps(to_json(each)))
