@@ -73,6 +73,12 @@ class Writer:
             raise no_instance(name)
         return entry
 
+    async def is_current(self, entry: CatalogEntry) -> bool:
+        """Returns whether the instance is still `entry`. A follower catches up first."""
+        if not self._node.is_leader:
+            await self.catch_up()
+        return self._catalog.entry(entry.name) is entry
+
     async def catch_up(self) -> None:
         """Waits until the catalog reflects every change committed before this call."""
         try:

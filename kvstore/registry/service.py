@@ -204,7 +204,8 @@ class RegistryService:
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            return RegisterResult(entry, created=False)
+            is_current = await self._writer.is_current(entry)
+            return RegisterResult(entry, created=False) if is_current else None
         value = encode(after)
         item = BatchItem(
             instance_key(name),

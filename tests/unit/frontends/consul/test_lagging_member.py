@@ -1,4 +1,4 @@
-"""Consul writes through a member that has not applied another member's acknowledged write."""
+"""Writes through a member that has not applied another member's acknowledged write."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.unit.frontends.consul.api import ConsulClient, serving
+from tests.unit.registry.cluster import payment
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 REGISTER, DEREGISTER = "catalog/register", "catalog/deregister"
@@ -82,3 +83,10 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
             await api(follower).put(*last)
             results[case] = await state(api(follower))
         assert results == expected
+
+        # The same through the registry's own API.
+        registry, instance = world.registries[follower].service, payment(1)
+        await registry.register(instance, persistent=True)
+        async with lagging(api, follower):
+            await world.registries[leader].service.deregister(instance.name)
+        assert (await registry.register(instance, persistent=True)).created
