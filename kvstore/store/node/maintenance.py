@@ -271,7 +271,7 @@ class BackgroundTasks:
             return
         if node.machine.over_quota(0) and (node.member_id, rpc_pb2.NOSPACE) not in node.alarms():
             self.alarm_soon(rpc_pb2.NOSPACE)
-        else:
+        elif not node.machine.holds:  # The store's size excludes held entries.
             self._quota_checked_at = revision
 
     def alarm_soon(self, alarm: rpc_pb2.AlarmType) -> None:

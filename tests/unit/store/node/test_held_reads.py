@@ -1,4 +1,4 @@
-"""Tests that watch events and short reads see held entries without committing them."""
+"""Tests that watch events, short reads and the quota alarm account for held entries."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.errors import EtcdError
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
+from kvstore.pb.rpc_pb2 import NOSPACE, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
 from kvstore.store.node.limits import UNPINNED_READS
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.statemachine import CommandKind
 from tests.unit.store.node.cluster import Cluster
+from tests.unit.store.node.nodes import put, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop
 from tests.unit.store.statemachine.kit import Bench, finish
 from tests.unit.store.statemachine.stores import open_store
 from tests.unit.store.watch.model import create, take
@@ -66,3 +68,12 @@ def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path
         answers.clear()
     bench.machine.settle()
     bench.store.close()
+
+
+@on_leaping_loop
+async def test_last_held_write_raises_the_quota_alarm(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", quota_bytes=150_000) as nodes:
+        node = nodes.by_name["a"]
+        await until(lambda: node.cluster_version)
+        await put(node, b"k", bytes(200_000))
+        await until(lambda: node.alarms() == [(node.member_id, NOSPACE)])
