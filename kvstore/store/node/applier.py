@@ -6,9 +6,9 @@ together: the applied index and membership to Raft, results to proposers, events
 leases to the lessor. A partly applied batch is never visible.
 
 A small batch of single-key changes is *held* instead of being committed on its own (see `machine`).
-It counts as applied, and is flushed to the store with others at the next tick, on a range read, or
-when enough changes have accumulated. etcd's backend batches commits for the same reason: a commit
-costs as much as the apply. Held changes that are lost in a crash are replayed from the log.
+It counts as applied, and is flushed to the store with others when writes pause, on a range read, or
+when enough changes or ticks have accumulated. etcd's backend batches commits for the same reason: a
+commit costs as much as the apply. Held changes that are lost in a crash are replayed from the log.
 
 A batch that turns out to be long (deleting a million keys takes seconds) is restarted in a
 transaction that commits in a thread, because the commit alone can take half a second. Proposers of
@@ -38,6 +38,8 @@ from kvstore.store.node.limits import (
     HELD_BATCH_ENTRIES,
     HELD_ENTRIES,
     HELD_ENTRY_BYTES,
+    HELD_TICK_ENTRIES,
+    HELD_TICKS,
     LONG_BATCH_SLICES,
     PREDICT_AFTER_SLICES,
     SLOW_APPLY_S,
@@ -111,6 +113,10 @@ class Applier:
         """The number of the batch's results that were delivered before its commit."""
         self._held_entries = 0
         """The number of held entries. Large entries count as several."""
+        self._held_ticks = 0
+        """The number of ticks for which entries have been held."""
+        self._applied_at_tick = 0
+        """The applied index at the last tick."""
         self._flush_due = False
         """Whether the held entries are due to be flushed."""
         self._committing = False
@@ -194,15 +200,22 @@ class Applier:
         self.flush()
 
     def tick(self) -> None:
-        """Schedules a flush of the held entries, so that they are held for at most one tick."""
-        self._flush_due = self.machine.holds
+        """Schedules a flush of the held entries, unless they are few, recent and still growing."""
+        growing = self.applied_index > self._applied_at_tick
+        self._applied_at_tick = self.applied_index
+        if not self.machine.holds:
+            self.flush()  # A read may have committed them, so reset the counts.
+            return
+        self._held_ticks += 1
+        if not growing or self._held_ticks >= HELD_TICKS or self._held_entries >= HELD_TICK_ENTRIES:
+            self._flush_due = True
 
     def flush(self) -> None:
         """Flushes the held entries, for readers that access the store directly.
 
         Raises StorageError, which is fatal for the member.
         """
-        self._held_entries = 0
+        self._held_entries = self._held_ticks = 0
         self._flush_due = False
         if self.machine.holds:
             self.machine.settle()

@@ -92,8 +92,11 @@ HELD_BATCH_BYTES = 256 * 1024
 """Limits on a held batch. A larger one is worth its own store commit."""
 HELD_ENTRIES = 1_024
 HELD_ENTRY_BYTES = 4_096
-"""The maximum number of held entries, and the size that counts as one entry. Entries are also never
-held for more than a tick."""
+"""The maximum number of held entries, and the size that counts as one entry."""
+HELD_TICKS = 10
+HELD_TICK_ENTRIES = 256
+"""While writes continue, entries are held for up to this many ticks, or until a tick finds this
+many. A commit rewrites a dozen pages, however few entries it contains."""
 
 SLOW_APPLY_S = 0.1
 """The duration above which an apply counts as slow, as in etcd."""

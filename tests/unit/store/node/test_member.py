@@ -11,6 +11,8 @@ from kvstore.store.node.limits import (
     HELD_BATCH_ENTRIES,
     HELD_ENTRIES,
     HELD_ENTRY_BYTES,
+    HELD_TICK_ENTRIES,
+    HELD_TICKS,
 )
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.node.timing import timeout_error
@@ -49,6 +51,7 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     for value, step in ((b"v", 100), (b"v" * 100_000, 1)):
+        cluster.settle()
         cluster.tick(2)
         behind = []
         for number in range(1500 if step > 1 else 100):
@@ -58,8 +61,24 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
                 behind.append(leader.core.applier.applied_index - _stored_index(leader))
         assert 0 < max(behind) <= HELD_ENTRIES + HELD_BATCH_ENTRIES
         assert max(behind) * len(value) <= HELD_ENTRIES * HELD_ENTRY_BYTES + HELD_BATCH_BYTES
-    cluster.tick()
+    cluster.tick(2)
     assert _stored_index(leader) == leader.core.applier.applied_index
+
+
+@pytest.mark.parametrize(
+    ("size", "ticks"), [(1, HELD_TICKS), (HELD_ENTRY_BYTES * (HELD_TICK_ENTRIES // 8), 8)]
+)
+def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> None:
+    cluster = Cluster(1)
+    leader = cluster.elect()
+    cluster.tick(2)
+    behind = []
+    for _ in range(2 * ticks):
+        cluster.put(leader, b"k", b"v" * size)
+        cluster.settle()
+        cluster.tick()
+        behind.append(leader.core.applier.applied_index - _stored_index(leader))
+    assert behind == [*range(1, ticks), 0] * 2
 
 
 def _stored_index(peer: Peer) -> int:

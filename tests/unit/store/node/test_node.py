@@ -583,7 +583,7 @@ async def test_quota_alarm_rejects_puts_until_disarmed(tmp_path: Path) -> None:
         node = nodes.by_name["a"]
         for number in range(40):
             await put(node, b"k%d" % number, bytes(20_000))
-        # The last puts are included once they reach the store, at the next tick.
+        # The last puts are included once they reach the store.
         await until(lambda: node.over_quota(500_000))
         await until(lambda: node.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
         with pytest.raises(EtcdError) as error:
