@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from dataclasses import fields
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from kvstore.model.names import ServiceName
 from kvstore.registry.lookups import LookupResult
@@ -12,6 +14,9 @@ from kvstore.registry.selection import Selection
 from kvstore.registry.service import RegistryService
 
 __all__ = ("CachedLookups", "Serialized")
+
+_fields_of: Final = attrgetter(*(each.name for each in fields(Selection)))
+"""Returns a selection as a tuple, which the cache can measure."""
 
 
 class Serialized(NamedTuple):
@@ -54,8 +59,8 @@ class CachedLookups:
         async def build() -> tuple[tuple[int, bytes], int]:
             result = await registry.instances(service, selection)
             data = await self._serialize(result)
-            return (result.revision, data), len(data) + len(repr(selection))
+            return (result.revision, data), len(data)
 
-        key, revision = (self, service, selection), catalog.revision
+        key, revision = (self, service, _fields_of(selection)), catalog.revision
         cached = self._cache.get(key) or await self._cache.load(key, (service,), build)
         return Serialized(max(revision, cached[0]), cached[1], self._cache.validator(key, cached))

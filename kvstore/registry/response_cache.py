@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from sys import getsizeof
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.registry.limits import (
@@ -35,6 +36,15 @@ V = TypeVar("V")
 ANY_SERVICE: Final = "any service"
 
 
+def _size_of(key: object) -> int:
+    """Returns the memory of a key. Clients choose its parts, and many short ones take far more
+    memory than the request did."""
+    size = getsizeof(key)
+    if isinstance(key, (tuple, frozenset)):
+        size += sum(map(_size_of, key))
+    return size
+
+
 class _Entry:
     """A cached value, or the task that is building it."""
 
@@ -46,7 +56,9 @@ class _Entry:
         self.section = section
         self.key = key
         self.dependencies = dependencies
-        self.size = CACHE_ENTRY_BYTES + CACHE_DEPENDENCY_BYTES * len(dependencies)
+        self.size = CACHE_ENTRY_BYTES + _size_of(key)
+        for dependency in dependencies:
+            self.size += CACHE_DEPENDENCY_BYTES + getsizeof(dependency)
         self.value: Any = None
         """None while it is being built and after its removal."""
         self.task: asyncio.Task[Any] | None = None
@@ -132,7 +144,8 @@ class ResponseCache:
 
 
 class CacheSection(Generic[V]):
-    """The cached values of one API. A value is never None."""
+    """The cached values of one API. A value is never None. A key's size is measured through tuples
+    and frozensets only."""
 
     def __init__(self, cache: ResponseCache) -> None:
         self._cache = cache
@@ -152,11 +165,12 @@ class CacheSection(Generic[V]):
         value: V = entry.value
         return value
 
-    def put(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> None:
+    def put(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> bool:
         """Stores a value that was built without yielding to the event loop. `size` is the memory
-        that it and its key occupy, in bytes."""
+        that it occupies, in bytes. Returns False if it is too large to cache."""
         self.misses += 1
-        self._store(key, value, size, depends_on)
+        self._store(_Entry(self, key, depends_on), value, size)
+        return key in self._entries
 
     async def load(
         self,
@@ -190,8 +204,7 @@ class CacheSection(Generic[V]):
         entry = self._entries.get(key)
         return entry.use if entry is not None and entry.value is value else lambda: False
 
-    def _store(self, key: Hashable, value: V, size: int, depends_on: Sequence[Hashable]) -> None:
-        entry = _Entry(self, key, depends_on)
+    def _store(self, entry: _Entry, value: V, size: int) -> None:
         entry.value = value
         entry.size += size
         self._cache._add(entry)
@@ -205,5 +218,5 @@ class CacheSection(Generic[V]):
                 self._cache._remove(pending)
             pending.task = None  # breaks the cycle through this frame
         if is_current:
-            self._store(pending.key, value, size, pending.dependencies)
+            self._store(pending, value, size)
         return value

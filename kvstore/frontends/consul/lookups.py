@@ -35,7 +35,6 @@ from kvstore.frontends.consul.view import (
     topic_of,
 )
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.replays import parsed_target_bytes
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.consul import node_of, service_id_of
 from kvstore.model.foreign_names import label_of
@@ -125,9 +124,9 @@ async def serialize(value: Any, *, pretty: bool) -> SharedBody:
     return SharedBody(json_list(items, pretty=pretty))
 
 
-def _sized(body: SharedBody, req: ConsulRequest) -> tuple[SharedBody, int]:
-    """Returns a body with its estimated memory, allowing for its compressed form and its key."""
-    return body, len(body.raw) * 9 // 8 + parsed_target_bytes(req.request)
+def _sized(body: SharedBody) -> tuple[SharedBody, int]:
+    """Returns a body with its estimated memory, allowing for its compressed form."""
+    return body, len(body.raw) * 9 // 8
 
 
 class ServiceReader:
@@ -232,7 +231,7 @@ class ServiceReader:
         )
 
         async def build_body() -> tuple[SharedBody, int]:
-            return _sized(await serialize(await build(), pretty=req.has("pretty")), req)
+            return _sized(await serialize(await build(), pretty=req.has("pretty")))
 
         body = self._cache.get(key) or await self._cache.load(key, depends_on(), build_body)
         return self._result(req, topic, index, body, self._cache.validator(key, body))
@@ -286,25 +285,21 @@ class ServiceReader:
         if not may_read(req.permissions, service):
             empty = SharedBody(json_list((), pretty=query.pretty))
             return self._result(req, topic, index, empty, lambda: True)
-        body = self._cache.get(query) or await self._render(req, query, test)
+        body = self._cache.get(query) or await self._render(query, test)
         return self._result(req, topic, index, body, self._cache.validator(query, body))
 
-    async def _render(
-        self, req: ConsulRequest, query: ServiceQuery, test: Predicate | None
-    ) -> SharedBody:
+    async def _render(self, query: ServiceQuery, test: Predicate | None) -> SharedBody:
         """Builds and caches a body. For a small service, it does not yield to the event loop."""
         renderer, depends_on = self._renderer, self.service_dependencies(query.service)
         service = self._catalog.service(query.service)
         if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
-            body, size = _sized(
-                SharedBody(renderer.body(query, renderer.matches(query, test))), req
-            )
+            body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query, test))))
             self._cache.put(query, body, size, depends_on)
             return body
 
         async def build() -> tuple[SharedBody, int]:
             matches = [each async for each in time_sliced(renderer.matches(query, test))]
-            return _sized(SharedBody(renderer.body(query, matches)), req)
+            return _sized(SharedBody(renderer.body(query, matches)))
 
         return await self._cache.load(query, depends_on, build)
 

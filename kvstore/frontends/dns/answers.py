@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from sys import intern
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from dns.rcode import Rcode
@@ -442,7 +443,7 @@ class AnswerBuilder:
             return address
         if not isinstance(answer.basis, NamedNodesDependency):
             answer.basis = NamedNodesDependency(answer.basis)
-        node = node_of(instance).lower()
+        node = intern(node_of(instance).lower())  # many cached answers name the same node
         answer.basis.names.append(node)
         return node_address(self._services.node(node), kind) or node_address_of(instance)
 

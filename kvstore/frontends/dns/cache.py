@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kvstore.frontends.dns.dependencies import Dependency
+from kvstore.frontends.dns.dependencies import Dependency, named_nodes
 from kvstore.frontends.dns.limits import CACHE_BYTES_MAX, CACHE_NAMES_MAX
 from kvstore.frontends.dns.wire import EncodedAnswer
 
@@ -14,6 +14,8 @@ __all__ = ("ResponseCache", "CacheEntry", "Revision")
 
 OVERHEAD_BYTES = 1_000
 """Approximate memory overhead of a cache entry."""
+NODE_BYTES = 20
+"""Approximate memory for each node that an entry depends on."""
 
 Revision = int | tuple[int, ...]
 """The revisions of everything that a response depends on."""
@@ -65,4 +67,4 @@ class ResponseCache:
 
 
 def _size(entry: CacheEntry) -> int:
-    return OVERHEAD_BYTES + 3 * entry.encoded.size
+    return OVERHEAD_BYTES + 3 * entry.encoded.size + NODE_BYTES * named_nodes(entry.basis)

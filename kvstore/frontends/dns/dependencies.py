@@ -15,6 +15,7 @@ __all__ = (
     "NamedNodesDependency",
     "NodesDependency",
     "PreparedQueryDependency",
+    "named_nodes",
 )
 
 Dependency: TypeAlias = "ServiceName | RemoteDependency | CombinedDependency | None"
@@ -64,3 +65,11 @@ class NamedNodesDependency(CombinedDependency):
                 self._records = records
                 self._version += 1
         return self._version
+
+
+def named_nodes(basis: Dependency) -> int:
+    """Returns the number of node names that a dependency holds."""
+    if not isinstance(basis, CombinedDependency):
+        return 0
+    own = len(basis.names) if isinstance(basis, NamedNodesDependency) else 0
+    return own + sum(map(named_nodes, basis.rest))

@@ -32,8 +32,8 @@ THROTTLE_FACTOR: Final = 19
 THROTTLE_MAX_S: Final = 1.0
 """Building lists is limited to a twentieth of the time, so the delay is 19 times the work. A
 rebuild waits at most one second, and not at all after a second without work."""
-CACHED_LISTS_MAX: Final = 64
-"""Unused: the size of the shared cache is limited by `kvstore.registry.limits.CACHE_BYTES_MAX`."""
+CACHED_LISTS_MAX: Final = 4
+"""Maximum number of lists that are kept although they are too large for the shared cache."""
 
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""

@@ -34,6 +34,7 @@ from kvstore.store.node.users import UserPermissions
 
 __all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
 
+Body = bytes | bytearray
 Part = tuple[str, Iterable[ListedInstance | InstanceChange]]
 """An application's name and its entries in a list."""
 _SNAPSHOT: Final = "eureka snapshot"
@@ -53,7 +54,7 @@ class ListVariant(NamedTuple):
 class ListBody(NamedTuple):
     """A list in the client's format and encoding."""
 
-    data: bytes
+    data: Body
     is_current: Callable[[], bool]
     """Returns whether the same request would still get `data`."""
 
@@ -71,7 +72,10 @@ class ListCache:
         self._lock = asyncio.Lock()
         self._state = EMPTY
         self._responses = catalog.responses
-        self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
+        self._cache: CacheSection[Body] = catalog.responses.section("eureka")
+        self._oversized: dict[tuple[str, ListVariant], Body] = {}
+        """The snapshot's lists that the cache rejected. Otherwise every request would build one and
+        hold its own copy while sending it."""
 
     async def begin(self) -> None:
         """Takes the initial snapshot at startup, so that later changes can be served as deltas."""
@@ -99,6 +103,7 @@ class ListCache:
             with self._throttle:
                 self._state = await self._tracker.snapshot(self._throttle)
             self._responses.invalidate(_SNAPSHOT)
+            self._oversized.clear()
         return self._state
 
     async def all_applications(self, variant: ListVariant) -> ListBody:
@@ -115,24 +120,30 @@ class ListCache:
         return await self._list(name, variant, lambda: self._build_vip(vip, variant, secure=secure))
 
     async def _list(
-        self, name: str, variant: ListVariant, build: Callable[[], Awaitable[bytes]]
+        self, name: str, variant: ListVariant, build: Callable[[], Awaitable[Body]]
     ) -> ListBody:
         """Returns a list that may contain any application. `build` runs with the lock held."""
         await self.newest()
         key = name, variant
-        body = self._cache.get(key)
+        body = self._cache.get(key) or self._oversized.get(key)
         if body is None:
             async with self._lock:
                 # Another request may have built the list while this one waited for the lock.
-                body = self._cache.get(key)
+                body = self._cache.get(key) or self._oversized.get(key)
                 if body is None:
                     with self._throttle:
                         body = await self._encode(await build(), variant)
-                    self._cache.put(key, body, len(body) + len(name), (_SNAPSHOT,))
+                    self._store(key, body)
         is_cached = self._cache.validator(key, body)
         return ListBody(body, lambda: self._is_as_of(self._tracker.change_count) and is_cached())
 
-    async def _build(self, variant: ListVariant, *, is_delta: bool) -> bytes:
+    def _store(self, key: tuple[str, ListVariant], body: Body) -> None:
+        if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
+            if len(self._oversized) >= limits.CACHED_LISTS_MAX:
+                del self._oversized[next(iter(self._oversized))]
+            self._oversized[key] = body
+
+    async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
         state = self._state
         readable = []
         counts: Counter[str] = Counter()
@@ -158,9 +169,9 @@ class ListCache:
         if service not in self._catalog.services or not may_read(variant.permissions, service):
             return None
 
-        async def build() -> tuple[bytes, int]:
+        async def build() -> tuple[Body, int]:
             body = await self._build_application(service, name, variant)
-            return body, len(body) + len(name)
+            return body, len(body)
 
         key = service, name.upper(), variant.form, variant.gzip
         body = await self._cache.load(key, (service,), build)
@@ -168,7 +179,7 @@ class ListCache:
 
     async def _build_application(
         self, service: ServiceName, name: str, variant: ListVariant
-    ) -> bytes:
+    ) -> Body:
         """Returns b"" if the service has no valid instance."""
         state = await self.newest()
         found = [each for each in state.applications.values() if each.service == service]
@@ -183,7 +194,7 @@ class ListCache:
                 body = await self._assemble(variant.form, [(display_name, instances)], envelope)
                 return await self._encode(body, variant)
 
-    async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> bytes:
+    async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
         found: list[Part] = []
         counts: Counter[str] = Counter()
         for each in self._state.applications.values():
@@ -208,7 +219,7 @@ class ListCache:
 
     async def _assemble(
         self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
-    ) -> bytes:
+    ) -> Body:
         """Assembles a list, yielding to the event loop periodically."""
         body = bytearray(envelope[0])
         separator = b""
@@ -225,9 +236,10 @@ class ListCache:
             body += end
             separator = form.separator
         body += envelope[1]
-        return bytes(body)
+        # The fast path repeats only `bytes`, but copying a large list would block the event loop.
+        return bytes(body) if len(body) <= limits.CHUNK_BYTES else body
 
-    async def _encode(self, body: bytes, variant: ListVariant) -> bytes:
+    async def _encode(self, body: Body, variant: ListVariant) -> Body:
         if not variant.gzip:
             return body
         if len(body) <= limits.INLINE_BYTES_MAX:

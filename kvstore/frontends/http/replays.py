@@ -15,7 +15,7 @@ from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
 
-__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable", "parsed_target_bytes")
+__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable")
 
 Check: TypeAlias = Callable[[], bool]
 ReplayKey: TypeAlias = tuple[bytes, bool, str | None]

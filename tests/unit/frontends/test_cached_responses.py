@@ -6,6 +6,7 @@ import gzip
 import json
 import random
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
@@ -373,6 +374,21 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
         with mock.patch.object(service_rows, "json_item", wraps=service_rows.json_item) as render:
             assert await misses_of_reading_web() == 5
         assert render.call_count == 1
+
+
+@on_loop
+async def test_cache_size_includes_the_requested_tags(tmp_path: Path) -> None:
+    tags = [f"t{number}" for number in range(500)]
+    async with serving(tmp_path) as member:
+        instance = Instance("default", "web", "i0", "10.0.0.1", {"main": 1})
+        await member.put(names.instance_key(instance.name), encode(instance))
+        for target in (
+            "/v1/health/service/web?tag=" + "&tag=".join(tags),
+            "/api/v1/find/web?tags=" + ",".join(tags),
+        ):
+            member.catalog.responses.clear()
+            await member.read(target)
+            assert member.catalog.responses.size > sum(map(sys.getsizeof, tags))
 
 
 @on_loop

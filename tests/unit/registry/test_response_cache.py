@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 
 import pytest
 
@@ -46,6 +47,18 @@ def test_least_recently_used_value_is_evicted() -> None:
     cache.invalidate("a")
     cache.invalidate("b")
     assert cache.size == 0
+
+
+def test_size_includes_keys_with_many_parts() -> None:
+    cache = ResponseCache()
+    tracemalloc.start()
+    try:
+        key = "web", frozenset(map(str, range(1_000))), tuple((str(n), "") for n in range(1_000))
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    cache.section("one").put(key, b"[]", 2, ())
+    assert cache.size >= allocated * 0.9
 
 
 @on_loop

@@ -253,7 +253,7 @@ class RegistryApi(GrpcService):
             summaries = await registry.services(namespace, prefix)
             rows = [messages.summary_message(each) for each in summaries]
             data = serialize(pb.ListServicesResponse(services=rows))
-            return data, len(data) + len(prefix)
+            return data, len(data)
 
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
         strays = registry.strays(namespace)

@@ -200,6 +200,20 @@ async def test_change_log_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
+async def test_list_too_large_for_the_shared_cache_is_built_once() -> None:
+    fake = FakeCatalog()
+    lists, variant = fake.start(), ListVariant(JSON, False, None)
+    fake.responses.max_bytes = 4_000
+    for number in range(5):
+        fake.put(instance(0, number))
+    first, second = [(await lists.all_applications(variant)).data for _ in range(2)]
+    assert first is second
+    assert fake.responses.size == 0
+    fake.delete(instance(0, 0).name)
+    assert len((await lists.all_applications(variant)).data) < len(first)
+
+
+@on_loop
 async def test_large_list_does_not_block_event_loop() -> None:
     fake = FakeCatalog()
     for number in range(3_000):
