@@ -2,7 +2,8 @@
 
 A change is computed from the catalog and proposed on the condition that the key's revision is
 unchanged. After a conflict it is recomputed; by then the catalog reflects the competing write.
-After a few attempts the caller gets ABORTED.
+After a few attempts the caller gets ABORTED. A change without effect proposes nothing, so it is
+confirmed by a linearizable read instead: this member may have missed an acknowledged write.
 
 Concurrent single-key changes are batched into one log entry:
 
@@ -74,9 +75,8 @@ class Writer:
         return entry
 
     async def is_current(self, entry: CatalogEntry) -> bool:
-        """Returns whether the instance is still `entry`. A follower catches up first."""
-        if not self._node.is_leader:
-            await self.catch_up()
+        """Catches up, and returns whether the instance is still `entry`."""
+        await self.catch_up()
         return self._catalog.entry(entry.name) is entry
 
     async def catch_up(self) -> None:
@@ -170,6 +170,7 @@ class Writer:
         now_ms = self._node.wall_ms()
         items: list[BatchItem] = []
         entries: list[CatalogEntry] = []
+        unchanged: list[CatalogEntry] = []
         size = taken = 0
         while taken < len(todo) and len(items) < limits.WRITE_BATCH_ITEMS:
             if size >= limits.WRITE_BATCH_BYTES:
@@ -183,7 +184,7 @@ class Writer:
                 continue
             after = change(entry.instance, now_ms)
             if after is entry.instance:
-                done[name] = entry
+                unchanged.append(entry)
                 continue
             items.append(
                 BatchItem(
@@ -205,6 +206,14 @@ class Writer:
                     )
                 else:
                     retry.append(entry.name)
+        if unchanged:
+            await self.catch_up()
+        for entry in unchanged:
+            current = self._catalog.entry(entry.name)
+            if current is not None and current.revision == entry.revision:
+                done[entry.name] = entry
+            else:
+                retry.append(entry.name)
         return list(todo[taken:])
 
 

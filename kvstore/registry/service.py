@@ -100,12 +100,14 @@ class RegistryService:
         persistent: bool = False,
         portless: bool = False,
         owner: Owner | None = None,
+        caught_up: bool = False,
     ) -> RegisterResult:
         """Registers or updates an instance. The default ID is derived from its address and port.
 
         A `ttl_s` of 0 selects the default. With `persistent`, the instance needs no heartbeats and
         stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
-        that has had a lease does not replace another owner's live registration.
+        that has had a lease does not replace another owner's live registration. `caught_up` means
+        that the caller has just waited for a linearizable read, which saves another one.
 
         Raises `ValidationError`, or NOT_FOUND for an unknown namespace.
         """
@@ -139,7 +141,7 @@ class RegistryService:
             requested = with_token(requested, owner.token)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self.catalog.wait_in_sync()
-            registered = await self._try_to_register(requested, owner)
+            registered = await self._try_to_register(requested, owner, caught_up)
             if registered is not None:
                 return registered
             if not persistent:
@@ -154,7 +156,7 @@ class RegistryService:
             raise unsupported_error(self.catalog, checks)
 
     async def _try_to_register(
-        self, requested: Instance, owner: Owner | None
+        self, requested: Instance, owner: Owner | None, caught_up: bool
     ) -> RegisterResult | None:
         """Makes one attempt. Returns None after a conflict or if the lease is just expiring."""
         entry = self.catalog.entry(requested.name)
@@ -167,12 +169,13 @@ class RegistryService:
             entry = self.catalog.entry(requested.name)
         before = entry.instance if entry is not None else None
         try:
-            return await self._write_registration(requested, entry)
+            return await self._write_registration(requested, entry, caught_up)
         except EtcdError as error:
             if error != NO_SPACE or before is None or token_of(before) == token_of(requested):
                 raise
         # Without the reserve, a restarted process can still adopt an unchanged registration.
-        return await self._write_registration(with_token(requested, token_of(before)), entry)
+        adopted = with_token(requested, token_of(before))
+        return await self._write_registration(adopted, entry, caught_up)
 
     async def _successor(self, name: InstanceName, owner: Owner | None) -> CatalogEntry | None:
         """Returns the registration under this name if it belongs to a process other than `owner`.
@@ -187,7 +190,7 @@ class RegistryService:
         return entry if _is_foreign(entry, owner) else None
 
     async def _write_registration(
-        self, requested: Instance, entry: CatalogEntry | None
+        self, requested: Instance, entry: CatalogEntry | None, caught_up: bool
     ) -> RegisterResult | None:
         """Replaces `entry`. Returns None if it has changed in the meantime."""
         name = requested.name
@@ -204,7 +207,7 @@ class RegistryService:
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            is_current = await self._writer.is_current(entry)
+            is_current = caught_up or await self._writer.is_current(entry)
             return RegisterResult(entry, created=False) if is_current else None
         value = encode(after)
         item = BatchItem(

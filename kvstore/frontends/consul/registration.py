@@ -179,7 +179,7 @@ class Registrar:
             new = after_node_check(new, *stored_node.worst(), now_ms)
         previous = IF_TERM.set(term)
         try:
-            stored = await self._put(new, before)
+            stored = await self._put(new, before, caught_up=not term)
         finally:
             IF_TERM.reset(previous)
         if before is not None and before.name != new.name:
@@ -195,7 +195,12 @@ class Registrar:
         return stored
 
     async def _put(
-        self, new: Instance, before: Instance | None, moved: Collection[str] = ()
+        self,
+        new: Instance,
+        before: Instance | None,
+        moved: Collection[str] = (),
+        *,
+        caught_up: bool = False,
     ) -> Instance:
         """Stores an instance, restarts the TTLs of its checks and returns it as it was stored. The
         `moved` checks now belong to another service, and keep their leases."""
@@ -206,7 +211,9 @@ class Registrar:
         try:
             for each in own.values():
                 await self._keys.report(node, each.id, each.ttl_s)
-            result = await self._registry.register(new, persistent=not new.ttl_s, portless=True)
+            result = await self._registry.register(
+                new, persistent=not new.ttl_s, portless=True, caught_up=caught_up
+            )
         except (EtcdError, ValidationError):
             old = definitions_of(before) if before is not None else []
             for id_ in own.keys() - {each.id for each in old}:
@@ -477,6 +484,9 @@ class Registrar:
         cluster. Without `store_output`, only a change of status is written."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
         found = await self._with_check(node, check_id)
+        if isinstance(found, ConsulNode):
+            await self.catch_up()  # an update that seems redundant is not written
+            found = await self._with_check(node, check_id)
         if found is None:
             return False
         if isinstance(found, ConsulNode):

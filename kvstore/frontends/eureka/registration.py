@@ -131,6 +131,7 @@ class WriteEndpoints:
         """
         name = instance_name(app, id_)
         hint = req.status()
+        await self._registry.catalog.catch_up()
         instance = self._stored(name)
         if instance is not None and instance.override is not None:
             if hint is None and "eureka" in instance.extra:

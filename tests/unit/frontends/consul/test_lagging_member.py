@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from kvstore.model.instances import Status
 from tests.unit.frontends.consul.api import ConsulClient, serving
 from tests.unit.registry.cluster import payment
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -25,6 +26,9 @@ AGENT_WEB = ("agent/service/register", {"Name": "web"})
 MAINTAIN_WEB, MAINTAIN_NODE = "agent/service/maintenance/web?enable=", "agent/maintenance?enable="
 ADD_CHECK = ("agent/check/register", {"Name": "up", "TTL": "1h"})
 REMOVE_CHECK = ("agent/check/deregister/up", {})
+ADD_WEB_CHECK = ("agent/service/register", {"Name": "web", "Check": {"CheckID": "up", "TTL": "1h"}})
+PASS_CHECK = ("agent/check/pass/up", {})
+FAIL_CHECK = ("agent/check/fail/up", {})
 
 Write = tuple[str, dict[str, Any]]
 CASES: dict[str, tuple[Write, Write, Write]] = {
@@ -38,6 +42,8 @@ CASES: dict[str, tuple[Write, Write, Write]] = {
     "service maintenance": (AGENT_WEB, (MAINTAIN_WEB + "true", {}), (MAINTAIN_WEB + "false", {})),
     "node maintenance": (AGENT_WEB, (MAINTAIN_NODE + "true", {}), (MAINTAIN_NODE + "false", {})),
     "node check": (ADD_CHECK, REMOVE_CHECK, ADD_CHECK),
+    "node check update": (ADD_CHECK, PASS_CHECK, FAIL_CHECK),
+    "service check update": (ADD_WEB_CHECK, PASS_CHECK, FAIL_CHECK),
 }
 """A write that all members have applied, one that a follower has not, and the last write."""
 
@@ -90,3 +96,16 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
         async with lagging(api, follower):
             await world.registries[leader].service.deregister(instance.name)
         assert (await registry.register(instance, persistent=True)).created
+
+        ahead, name = world.registries[leader].service, instance.name
+        changes = {
+            "report": lambda service, status: service.report(name, status),
+            "override": lambda service, status: service.override(name, status),
+        }
+        for case, change in changes.items():
+            await change(registry, Status.DOWN)
+            async with lagging(api, follower):
+                await change(ahead, Status.UP)
+            await change(registry, Status.DOWN)
+            await ahead.catalog.catch_up()
+            assert ahead.catalog.entry(name).instance.status is Status.DOWN, case
