@@ -37,7 +37,7 @@ def is_replayable(response: web.StreamResponse) -> bool:
     )
 
 
-def parsed_target_bytes(request: web.Request) -> int:
+def _parsed_target_bytes(request: web.Request) -> int:
     """Returns the most memory that a request's path and parameters take in a cache key."""
     return limits.PARSED_TARGET_FACTOR * len(request.raw_path)
 
@@ -45,7 +45,7 @@ def parsed_target_bytes(request: web.Request) -> int:
 def _checks_bytes(request: web.Request) -> int:
     """Estimates the memory of a response's checks, which refer to its cache key and its token."""
     header_bytes = sum(len(value) for _, value in request.raw_headers)
-    return limits.REPLAY_OVERHEAD_BYTES + parsed_target_bytes(request) + header_bytes
+    return limits.REPLAY_OVERHEAD_BYTES + _parsed_target_bytes(request) + header_bytes
 
 
 @lru_cache(maxsize=1)
