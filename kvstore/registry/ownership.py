@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import Instance
+from kvstore.registry.catalog import CatalogEntry
 
-__all__ = ("TOKEN_CHARS_MAX", "Owner", "superseded", "token_of", "with_token")
+__all__ = ("TOKEN_CHARS_MAX", "Owner", "is_foreign", "superseded", "token_of", "with_token")
 
 TOKEN_CHARS_MAX: Final = 64
 _FIELD: Final = "owner_token"
@@ -61,3 +62,10 @@ def superseded(instance: Instance) -> EtcdError:
         f"{instance.address}, port {instance.port}; stop this process or give it another ID "
         "(--id)",
     )
+
+
+def is_foreign(entry: CatalogEntry | None, owner: Owner | None) -> bool:
+    """Returns whether the entry is the registration of a process other than `owner`."""
+    if owner is None or entry is None or entry.instance is None:
+        return False
+    return not owner.owns(entry.valid_instance)

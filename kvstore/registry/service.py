@@ -52,7 +52,7 @@ from kvstore.registry.lifecycle import (
     deregistered,
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
-from kvstore.registry.ownership import Owner, superseded, token_of, with_token
+from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
 from kvstore.registry.results import DeregisterResult, DrainResult, RegisterResult
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
@@ -182,12 +182,12 @@ class RegistryService:
 
         Without a result, the catalog's current entry is the owner's, or there is none.
         """
-        if owner is None or not _is_foreign(self.catalog.entry(name), owner):
+        if owner is None or not is_foreign(self.catalog.entry(name), owner):
             return None
         # The owner may have registered through another member a moment ago.
         await self._writer.catch_up()
         entry = self.catalog.entry(name)
-        return entry if _is_foreign(entry, owner) else None
+        return entry if is_foreign(entry, owner) else None
 
     async def _write_registration(
         self, requested: Instance, entry: CatalogEntry | None, caught_up: bool
@@ -307,7 +307,7 @@ class RegistryService:
             entry = await self._writer.find(name)
             if entry is None or only_at not in (0, entry.revision):
                 return DeregisterResult(None, None)
-            if _is_foreign(entry, owner):
+            if is_foreign(entry, owner):
                 successor = await self._successor(name, owner)
                 if successor is None:
                     continue
@@ -571,13 +571,6 @@ def address_and_ports(requested: Instance) -> tuple[str, dict[str, int]]:
     except BadAddressError as error:
         raise ValidationError(str(error)) from None
     return address, ports_in_order(ports)
-
-
-def _is_foreign(entry: CatalogEntry | None, owner: Owner | None) -> bool:
-    """Returns whether the entry is the registration of a process other than `owner`."""
-    if owner is None or entry is None or entry.instance is None:
-        return False
-    return not owner.owns(entry.valid_instance)
 
 
 def _end_of(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:

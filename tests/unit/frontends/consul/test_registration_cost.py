@@ -94,11 +94,11 @@ async def test_a_deposed_leader_does_not_register_from_its_stale_state(
         prepared, released = asyncio.Event(), asyncio.Event()
         put = Registrar._put
 
-        async def delayed(*args: Any) -> Any:
+        async def delayed(*args: Any, **options: Any) -> Any:
             if not prepared.is_set():
                 prepared.set()
                 await released.wait()
-            return await put(*args)
+            return await put(*args, **options)
 
         monkeypatch.setattr(Registrar, "_put", delayed)
         late = asyncio.ensure_future(api(name).put("catalog/register", body("n")))
