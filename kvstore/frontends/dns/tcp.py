@@ -6,7 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import cast
 
 from kvstore.base.listeners import ConnectionListener
@@ -168,6 +168,8 @@ class TcpConnection(asyncio.Protocol):
             previous, now = now, perf_counter()
             self._endpoint.counts.observe_latency(now - previous)
             if now >= deadline:
+                # A busy loop releases the GIL too briefly for the storage threads to take it.
+                sleep(0)
                 break
         if now > started and self._transport is not None:
             self._touch()
