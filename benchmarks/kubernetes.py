@@ -92,8 +92,8 @@ def _roll_out(api: Api, pods: int, generation: int) -> None:
     """Marks new pods as ready, as kubelets would, until the Deployment's rollout is complete."""
     # Resource version 0 selects the API server's cache, so polling does not add load to the store.
     pending = f"{_PODS}?fieldSelector=status.phase%3DPending&resourceVersion=0"
-    wanted = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), pods)
-    wanted["observedGeneration"] = generation
+    desired = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), pods)
+    desired["observedGeneration"] = generation
     marked: set[str] = set()
     deadline = time.monotonic() + _STALL_S
     while time.monotonic() < deadline:
@@ -104,7 +104,7 @@ def _roll_out(api: Api, pods: int, generation: int) -> None:
         marked |= names
         if not names:
             status = _call(api, "GET", f"{_DEPLOYMENTS}/shop?resourceVersion=0")["status"]
-            if wanted.items() <= status.items():
+            if desired.items() <= status.items():
                 return
             time.sleep(0.2)
     raise StoreError(f"the rollout made no progress for {_STALL_S:.0f} s")

@@ -28,7 +28,7 @@ from tests.support.time_limits import until
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(0)]
 
 MINUTES = float(os.environ.get("KVSTORE_SOAK_MINUTES", "90"))
-"""Bounded caches and tables keep filling for 45 minutes, which must be the first half at most."""
+"""Long enough that bounded caches and tables fill mostly in the first quarter, which is ignored."""
 SAMPLES = 240
 RESTARTS = 8
 FAILED_SHARE_MAX = 0.02

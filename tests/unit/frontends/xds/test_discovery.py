@@ -73,14 +73,14 @@ class Member:
         for kind, state in session.states.items():
             if state.in_flight:
                 session.handle_request(DeltaRequest(kind, nonce=state.in_flight.nonce))
-        wanted = {kind: set(names.get(kind, ())) for kind in ResourceType}
+        needed = {kind: set(names.get(kind, ())) for kind in ResourceType}
         for kind, name in self.held(stream):
             for each in getattr(stream._items.get((kind, name)), "refers_to", ()):
-                wanted[each.type].add(each.name)
+                needed[each.type].add(each.name)
         for kind, state in session.states.items():
-            if state.wildcard or (not state.opened and not wanted[kind]):
+            if state.wildcard or (not state.opened and not needed[kind]):
                 continue
-            added, removed = sorted(wanted[kind] - state.named), sorted(state.named - wanted[kind])
+            added, removed = sorted(needed[kind] - state.named), sorted(state.named - needed[kind])
             session.handle_request(DeltaRequest(kind, added, removed))
             active |= bool(added or removed)
         return active
@@ -133,5 +133,5 @@ def test_a_long_lived_stream_equals_a_new_one(seed: int) -> None:
             fresh.connect(*each)
         expected = fresh.settle()
         assert all(expected[:-1])
-        for held, wanted in zip(member.settle(), expected, strict=True):
-            assert held == wanted
+        for held, needed in zip(member.settle(), expected, strict=True):
+            assert held == needed
