@@ -365,7 +365,9 @@ class RegistryService:
                 raise superseded(instance)
             return change(instance, now_ms)
 
-        return await self._writer.change_one(name, change_own)
+        # The client sends no further heartbeat while it waits for this response.
+        with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
+            return await self._writer.change_one(name, change_own)
 
     async def override(
         self, name: InstanceName, status: Status | None, text: str = ""

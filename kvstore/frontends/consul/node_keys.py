@@ -203,6 +203,11 @@ class NodeKeys:
 
     # ---- TTL checks ------------------------------------------------------------------------
 
+    def lease_of(self, node: str, check_id: str) -> int:
+        """Returns the ID of a TTL check's own lease, or 0 if it has none."""
+        lease = self._leases.get((node, check_id))
+        return lease.id if lease is not None else 0
+
     async def report(
         self, node: str, check_id: str, ttl_s: int, *, registered: bool = False
     ) -> None:

@@ -39,7 +39,7 @@ from kvstore.model.consul import consul_data, node_of, service_id_of
 from kvstore.model.instances import Instance, check
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key, node_key
-from kvstore.registry.authorization import permit_key
+from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import TERM_ENDED
 from kvstore.registry.leader_writes import IF_TERM, caught_up_term
@@ -483,6 +483,14 @@ class Registrar:
         """Applies a check update. Returns False if the check does not exist or is run by the
         cluster. Without `store_output`, only a change of status is written."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
+        # The client sends no further update while this member catches up.
+        lease = self._keys.lease_of(node, check_id)
+        with self._registry.keeping_alive((lease,) if lease else (), (), PRINCIPAL.get()):
+            return await self._update_check(node, check_id, status, output, store_output)
+
+    async def _update_check(
+        self, node: str, check_id: str, status: str, output: str, store_output: bool
+    ) -> bool:
         found = await self._with_check(node, check_id)
         if isinstance(found, ConsulNode):
             await self.catch_up()  # an update that seems redundant is not written

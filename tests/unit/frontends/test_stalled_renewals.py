@@ -84,7 +84,9 @@ async def consul_renewals(client):
     checks = [{"CheckID": name, "TTL": "2s", "Status": "passing"} for name in "ab"]
     service = {"Name": "web", "Address": "10.0.0.1", "Port": 80, "Checks": checks}
     assert (await client.http("PUT", "/v1/agent/service/register", service)).status == 200
-    paths = [f"/v1/session/renew/{session}", "/v1/agent/check/pass/a", "/v1/agent/check/pass/b"]
+    node_check = {"Name": "c", "TTL": "2s", "Status": "passing"}
+    assert (await client.http("PUT", "/v1/agent/check/register", node_check)).status == 200
+    paths = [f"/v1/session/renew/{session}", *(f"/v1/agent/check/pass/{name}" for name in "abc")]
     return [lambda path=path: client.http("PUT", path) for path in paths]
 
 
