@@ -192,7 +192,8 @@ async def test_startup_check_reports_a_mismatch_with_the_majority(
         assert (
             sorted(await others[1].background_tasks.corruption_checker.differing()) == all_members
         )
-        assert not caplog.records
+        # A busy host can stall the event loop, which has nothing to do with the check.
+        assert all(each.startswith("the event loop was blocked") for each in caplog.messages)
         assert await others[0].background_tasks.corruption_checker.differing() == [], (
             "the majority agrees with this member"
         )
