@@ -113,6 +113,11 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedEnvoySetup]:
         found = SharedEnvoySetup(directory, cluster)
         try:
             found.await_up()
+            until(
+                lambda: all(found.call(name).status == 200 for name in ("order", "cart")),
+                "Envoy has the endpoints",
+                timeout_s=10.0,
+            )
             yield found
         finally:
             found.stop()
