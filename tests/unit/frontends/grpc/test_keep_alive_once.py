@@ -270,6 +270,7 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
         assert leader.try_renew(lease) == 0
 
 
+@pytest.mark.patches
 @on_leaping_loop
 async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:

@@ -259,7 +259,7 @@ def test_a_failed_build_is_retried_after_any_configuration_change() -> None:
     builder = FakeBuilder()
     cache = cache_of(builder, PAYMENT)
     builder.fails = True
-    item = cache.subscribe(LISTENER, XdsClient(), Mock())
+    item = cache.subscribe(LISTENER, XdsClient(), Mock(on_update=lambda _item: None))
     work(cache)
     builder.fails = False
     for _ in range(2):
