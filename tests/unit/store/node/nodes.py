@@ -16,6 +16,7 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
+from raft.types import Role
 from tests.support.servers import free_ports
 from tests.unit.store.node.loopback import LoopbackNetwork
 from tests.unit.store.node.time_skipping_loop import LeapingHost, LeapingLoop
@@ -64,15 +65,14 @@ class Nodes:
         return node
 
     async def start_all(self, *names: str, **more: Any) -> list[Node]:
+        """Starts the members, and returns once all of them follow one leader."""
         cluster = self.urls(*names)
         nodes = await asyncio.gather(*(self.start(name, cluster, **more) for name in names))
-        if not any(node.running._campaigns_first for node in nodes):
-            # Restarted members would wait for an election timeout. In a new cluster one member
-            # campaigns by itself, and a second candidate would only interfere.
+        if all(_waits_for_election_timeout(node) for node in nodes):
             first = nodes[0].running
             first.core.raft.campaign()
             first.loop.wake()
-        await self.leader()
+        await self.leader_of_all()
         return list(nodes)
 
     async def leader(self) -> Node:
@@ -90,7 +90,7 @@ class Nodes:
 
         async def find() -> Node | None:
             leader = await self.leader()
-            nodes = self.by_name.values()
+            nodes = [node for node in self.by_name.values() if not node.stopped]
             return leader if {node.leader_id for node in nodes} == {leader.member_id} else None
 
         return await until(find, 30.0)
@@ -103,6 +103,16 @@ class Nodes:
 
     async def stop_all(self) -> None:
         await asyncio.gather(*(node.stop() for node in self.by_name.values()))
+
+
+def _waits_for_election_timeout(node: Node) -> bool:
+    """Returns whether a member is idle without a leader, as after a restart.
+
+    While one member is slow to start, the others hold an election. A second campaign would unseat
+    its winner, because the late member grants any pre-vote.
+    """
+    raft = node.running.core.raft
+    return raft.role is Role.FOLLOWER and not raft.leader_id and not node.running._campaigns_first
 
 
 @asynccontextmanager
