@@ -7,6 +7,7 @@ certificate is valid.
 from __future__ import annotations
 
 import os
+from codecs import BOM_UTF8
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -107,6 +108,8 @@ class Tls:
 
 
 def _content(source: Pem) -> bytes | None:
-    if source is None or isinstance(source, bytes):
-        return source
-    return Path(source).read_bytes()
+    if source is None:
+        return None
+    data = source if isinstance(source, bytes) else Path(source).read_bytes()
+    # A bundle of concatenated files can have a byte order mark before any of its certificates.
+    return data.replace(BOM_UTF8, b"")

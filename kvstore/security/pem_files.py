@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from codecs import BOM_UTF8
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -147,7 +148,9 @@ def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) 
             f"key {key} does not match certificate {certificate}; pass a matching pair to "
             f"--{key_flag} and --{certificate_flag}"
         )
-    return LoadedKeyPair(data + b"\n" + secret, certificate, certificates)
+    # OpenSSL skips a block that follows a byte order mark in the middle of a file.
+    pair = (data + b"\n" + secret).replace(BOM_UTF8, b"")
+    return LoadedKeyPair(pair, certificate, certificates)
 
 
 def key_warning(key: str, flag: str) -> str:

@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 import threading
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -249,3 +250,17 @@ def test_verify_false_accepts_any_server_certificate(other: CertificateAuthority
                 assert await client.get("k", timeout=20) is None
 
         asyncio.run(main())
+
+
+def test_files_saved_on_windows_are_accepted(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
+    def saved(path: Any) -> bytes:
+        return BOM_UTF8 + path.read_bytes().replace(b"\n", b"\r\n")
+
+    user = ca.issue("windows")
+    files = {"cert": saved(user.cert), "key": saved(user.key)}
+    with server(ca.issue("member"), ca) as port:
+        for bundle in (saved(ca.file), saved(other.file) + saved(ca.file)):
+            with Client(f"127.0.0.1:{port}", timeout=20, ca=bundle, **files) as client:
+                assert client.get("k") is None

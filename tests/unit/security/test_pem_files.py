@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import ssl
+from codecs import BOM_UTF8
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from kvstore.security.contexts import server_context
 from kvstore.security.credentials import Credentials, self_signed_pair
 from kvstore.security.pem_files import (
     BadFileError,
@@ -53,6 +56,21 @@ def test_invalid_key_pair_is_rejected(
     assert f"{tmp_path}/pipe is not a regular file" in pair_error(tmp_path / "pipe", own.key)
     assert f"{own.key} contains no valid PEM certificate" in pair_error(own.key, own.key)
     assert f"{own.cert} contains no PEM private key" in pair_error(own.cert, own.cert)
+
+
+def test_files_saved_on_windows_are_accepted(
+    ca: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
+    def saved(name: str, *sources: Path) -> str:
+        parts = [BOM_UTF8 + each.read_bytes().replace(b"\n", b"\r\n") for each in sources]
+        (tmp_path / name).write_bytes(b"".join(parts))
+        return str(tmp_path / name)
+
+    pair = read_pair(saved("cert", own.cert, ca.file), saved("key", own.key), "cert", "key")
+    text, found = read_authorities(saved("ca", own.cert, ca.file), "ca")
+    assert len(found) == 2
+    assert isinstance(server_context(TlsSettings(""), pair.pem, text, ()), ssl.SSLContext)
+    assert BOM_UTF8 not in pair.pem, "OpenSSL would drop the rest of the chain"
 
 
 def test_password_protected_key_error_suggests_remedy(
