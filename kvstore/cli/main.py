@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
+import sys
 from typing import Any
 
 import click
@@ -120,6 +122,9 @@ def cli() -> None:
 def main() -> None:
     """Runs the CLI. This is the console script's entry point."""
     gc.set_threshold(50_000)  # see the package's `__init__`
+    if sys.stdout is None:
+        # Standard output is closed. Discard the output instead of failing after a change is made.
+        sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process exits
     cli(prog_name="kvstore")
 
 

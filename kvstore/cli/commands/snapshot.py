@@ -127,7 +127,7 @@ def _is_stdout(name: str) -> bool:
 
 
 def _stdout() -> BinaryIO:
-    if sys.stdout is None:
+    if sys.__stdout__ is None:
         raise bad_args("cannot write a backup: standard output is closed; specify a file")
     if sys.stdout.isatty():
         raise bad_args("cannot write a backup to a terminal; redirect standard output")

@@ -130,3 +130,11 @@ def test_optimized_python_is_rejected() -> None:
     done = run("-O", "-m", "kvstore.cli.main", "serve")
     assert done.returncode == 2
     assert "cannot run with python -O" in done.stderr
+
+
+def test_output_is_discarded_if_standard_output_is_closed() -> None:
+    script = '"$0" -m kvstore.cli.main completion bash >&-'
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "")
