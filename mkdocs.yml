@@ -131,6 +131,7 @@ nav:
       - Guarantees and limits:
           - reference/compatibility.md
           - reference/performance.md
+          - reference/limits.md
           - reference/capacity.md
   - Internals:
       - internals/architecture.md
