@@ -176,6 +176,7 @@ def _lock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     if before.session != op.session:
         if before.session:
             raise PreconditionError(f"failed to lock key {_quoted(op.key)}, lock is already held")
+        pending.add_to_read_set(op.key)  # another session may lock and unlock it in the meantime
         lock_index += 1
     held = (op.session, session.behavior == DELETE)
     return (pending.write(ConsulEntry(op.key, op.value, op.flags, lock_index, *held)),)
@@ -191,6 +192,7 @@ def _unlock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
             f"failed to unlock key {_quoted(op.key)}, lock isn't held, or is held by another "
             "session"
         )
+    pending.add_to_read_set(op.key)
     return (pending.write(ConsulEntry(op.key, op.value, op.flags, before.lock_index)),)
 
 

@@ -5,6 +5,9 @@ state is still current. If the condition fails, or the write appears to be a no-
 again after a linearizable read. A simple write therefore waits for only one log entry, and a
 lagging member never wrongly returns "false".
 
+Lock delays and the set of services on a node cannot be expressed as conditions. Lock acquisitions
+and catalog operations therefore always start with a linearizable read.
+
 Clients need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
 omit keys that the client may not read.
 """
@@ -231,8 +234,8 @@ class KeyStore:
         self._note(operations, extra, denied=bool(denied))
         if denied and extra is None:
             return 0, KvOutcome([], denied)
-        linearizable = all(each.verb in READING for each in operations)
-        linearizable = linearizable and (extra is None or extra.only_reads)
+        verbs = {each.verb for each in operations}
+        linearizable = extra is not None or "lock" in verbs or verbs <= READING
         for _ in range(limits.CHANGE_ATTEMPTS):
             with self.read_budget() as charge:
                 revision, pending = await self._read_state(

@@ -79,7 +79,7 @@ def test_lock_and_metadata_keys() -> None:
     notes, locks = "/kvstore/consul/notes/a", "/kvstore/consul/locks/a"
     take = KvOperation("lock", b"a", b"x", session=HOLDER)
     assert written({b"a": StoredEntry()}, take) == (
-        [f"MOD {locks}", "LEASE /a"],
+        ["MOD /a", f"MOD {locks}"],
         ["put /a", f"put {notes}", f"put {locks}"],
     )
     lock = pair(HOLDER.encode(), 7, LEASE)
