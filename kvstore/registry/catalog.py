@@ -122,6 +122,11 @@ class Catalog:
         """Returns a service, or None if it has no instances."""
         return self._content.services.get(name)
 
+    def revision_of(self, name: InstanceName) -> int:
+        """Returns the revision of an instance's last change, or 0 if it does not exist."""
+        entry = self.entry(name)
+        return entry.revision if entry is not None else 0
+
     def entries(self, name: ServiceName) -> list[CatalogEntry]:
         """Returns a copy of a service's current entries."""
         service = self._content.services.get(name)

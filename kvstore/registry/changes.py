@@ -135,28 +135,34 @@ class Writer:
         revision, outcomes = await self.submit((delete, create))
         return revision if all(map(_applied, outcomes)) else 0
 
-    async def change_one(self, name: InstanceName, change: InstanceUpdate) -> CatalogEntry:
+    async def change_one(
+        self, name: InstanceName, change: InstanceUpdate, *, caught_up: bool = False
+    ) -> CatalogEntry:
         """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
         await self.instance(name)
-        changed = await self.change((name,), change)
+        changed = await self.change((name,), change, caught_up=caught_up)
         if name not in changed:
             raise no_instance(name)
         return changed[name]
 
     async def change(
-        self, names: Iterable[InstanceName], change: InstanceUpdate
+        self, names: Iterable[InstanceName], change: InstanceUpdate, *, caught_up: bool = False
     ) -> dict[InstanceName, CatalogEntry]:
-        """Changes instances and returns their new entries, omitting any that no longer exist."""
+        """Changes instances and returns their new entries, omitting any that no longer exist.
+
+        `caught_up` means that the caller has just waited for a linearizable read.
+        """
         done: dict[InstanceName, CatalogEntry] = {}
         todo = list(names)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self._catalog.wait_in_sync()
             retry: list[InstanceName] = []
             while todo:
-                todo = await self._change_some(todo, change, done, retry)
+                todo = await self._change_some(todo, change, done, retry, caught_up)
             if not retry:
                 return done
             todo = retry
+            caught_up = True  # a retry follows a log entry or a linearizable read
         raise CONTENDED
 
     async def _change_some(
@@ -165,6 +171,7 @@ class Writer:
         change: InstanceUpdate,
         done: dict[InstanceName, CatalogEntry],
         retry: list[InstanceName],
+        caught_up: bool,
     ) -> list[InstanceName]:
         """Changes as many instances as one log entry can hold, and returns the rest."""
         now_ms = self._node.wall_ms()
@@ -184,7 +191,10 @@ class Writer:
                 continue
             after = change(entry.instance, now_ms)
             if after is entry.instance:
-                unchanged.append(entry)
+                if caught_up:
+                    done[name] = entry
+                else:
+                    unchanged.append(entry)
                 continue
             items.append(
                 BatchItem(

@@ -1,8 +1,8 @@
 """Turns instance heartbeats into batched lease renewals and returns the TTLs.
 
 Heartbeats are not written to the log. Results go to a callback, so no task is needed unless the
-request names an instance that this member does not know. That instance may have just been
-registered through another member, so this member catches up first.
+request names an instance that this member does not know, or whose lease is gone. That instance may
+have just been registered through another member, so this member catches up first.
 """
 
 from __future__ import annotations
@@ -53,9 +53,26 @@ class Heartbeats:
         all_known = all(catalog.on_lease(lease) is not None for lease in leases) and all(
             catalog.entry(name) is not None for name in names
         )
-        if all_known:
-            self._renew([*leases, *map(self._lease_of, names)], done, permitted)
+        if not all_known:
+            self._catch_up_and_beat(leases, names, done, permitted)
             return
+
+        def on_renewed(ttls: list[int] | None, error: EtcdError | None) -> None:
+            if ttls is not None and 0 in ttls[len(leases) :]:
+                self._catch_up_and_beat(leases, names, done, permitted)
+            else:
+                done(ttls, error)
+
+        self._renew([*leases, *map(self._lease_of, names)], on_renewed, permitted)
+
+    def _catch_up_and_beat(
+        self,
+        leases: Sequence[int],
+        names: Sequence[InstanceName],
+        done: HeartbeatCallback,
+        permitted: bool,
+    ) -> None:
+        catalog = self._catalog
 
         async def catch_up() -> None:
             # A lease that the catalog does not know was not part of the permission check.

@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -29,19 +28,16 @@ from kvstore.model.names import (
     check_instance_id,
     check_label,
     check_service,
-    guard_key,
     instance_key,
     namespace_key,
-    settings_key,
 )
 from kvstore.model.registration import after_register
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, permit_key
-from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
+from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.check_support import capable_members, unsupported_error
 from kvstore.registry.errors import CONTENDED, no_namespace
-from kvstore.registry.expiry import CONFIRMED
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
@@ -53,6 +49,7 @@ from kvstore.registry.lifecycle import (
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
+from kvstore.registry.preservation_writes import end_write, settings_write
 from kvstore.registry.results import DeregisterResult, DrainResult, RegisterResult
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
@@ -91,6 +88,10 @@ class RegistryService:
         """Whether there is a leader. If not, reads may be stale, writes fail and expiry stops."""
         return bool(self.node.leader_id)
 
+    async def catch_up(self) -> None:
+        """Waits for every committed change before a write, and fails as a write would."""
+        await self._writer.catch_up()
+
     # ---- instances -------------------------------------------------------------------------
 
     async def register(
@@ -101,13 +102,15 @@ class RegistryService:
         portless: bool = False,
         owner: Owner | None = None,
         caught_up: bool = False,
+        only_at: int | None = None,
     ) -> RegisterResult:
         """Registers or updates an instance. The default ID is derived from its address and port.
 
         A `ttl_s` of 0 selects the default. With `persistent`, the instance needs no heartbeats and
         stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
         that has had a lease does not replace another owner's live registration. `caught_up` means
-        that the caller has just waited for a linearizable read, which saves another one.
+        that the caller has just waited for a linearizable read, which saves another one. With
+        `only_at`, raises `CONTENDED` unless the stored instance has that revision, or 0 for none.
 
         Raises `ValidationError`, or NOT_FOUND for an unknown namespace.
         """
@@ -141,6 +144,8 @@ class RegistryService:
             requested = with_token(requested, owner.token)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self.catalog.wait_in_sync()
+            if only_at is not None and only_at != self.catalog.revision_of(requested.name):
+                break
             registered = await self._try_to_register(requested, owner, caught_up)
             if registered is not None:
                 return registered
@@ -207,7 +212,8 @@ class RegistryService:
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            is_current = caught_up or await self._writer.is_current(entry)
+            with self.keeping_alive((entry.lease,), (), PRINCIPAL.get()):
+                is_current = caught_up or await self._writer.is_current(entry)
             return RegisterResult(entry, created=False) if is_current else None
         value = encode(after)
         item = BatchItem(
@@ -347,9 +353,10 @@ class RegistryService:
         *,
         is_heartbeat: bool = False,
         owner: Owner | None = None,
+        caught_up: bool = False,
     ) -> CatalogEntry:
         """Applies an arbitrary change for a front end. With `is_heartbeat`, it also counts as a
-        heartbeat.
+        heartbeat. `caught_up` is as in `register`.
 
         With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
         """
@@ -367,7 +374,7 @@ class RegistryService:
 
         # The client sends no further heartbeat while it waits for this response.
         with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
-            return await self._writer.change_one(name, change_own)
+            return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(
         self, name: InstanceName, status: Status | None, text: str = ""
@@ -499,7 +506,7 @@ class RegistryService:
             record = self.catalog.guards.get(service)
             if record is None:
                 return 0
-            if await self._writer.submit_one(_end_of(service, record, confirm=confirm)):
+            if await self._writer.submit_one(end_write(service, record, confirm=confirm)):
                 held = record.fields.get("silent", 0)
                 return held if type(held) is int else 0
         raise CONTENDED
@@ -511,13 +518,7 @@ class RegistryService:
         check_service(*service)
         settings = SelfPreservationSettings.of_json({"guard": guard})
         await self._need_namespace(service.namespace)
-        key = settings_key(service)
-        if guard:
-            value = _json({"guard": dict(guard)})
-            item = BatchItem(key, -1, BatchAction.PUT_KEEP, value)
-        else:
-            item = BatchItem(key, -1, BatchAction.DELETE)
-        await self._writer.submit((item,))
+        await self._writer.submit((settings_write(service, guard),))
         return settings
 
     async def create_namespace(self, namespace: str) -> bool:
@@ -573,19 +574,6 @@ def address_and_ports(requested: Instance) -> tuple[str, dict[str, int]]:
     except BadAddressError as error:
         raise ValidationError(str(error)) from None
     return address, ports_in_order(ports)
-
-
-def _end_of(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:
-    """Returns the write with which an operator ends self-preservation (see `expiry`)."""
-    key = guard_key(service)
-    if not confirm:
-        return BatchItem(key, record.revision, BatchAction.DELETE)
-    value = _json({**record.fields, "state": CONFIRMED})
-    return BatchItem(key, record.revision, BatchAction.PUT_KEEP, value)
-
-
-def _json(data: Mapping[str, Any]) -> bytes:
-    return json.dumps(data, sort_keys=True, separators=(",", ":")).encode()
 
 
 def _reason(text: str) -> str:

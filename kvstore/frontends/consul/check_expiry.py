@@ -4,7 +4,8 @@
     critical for longer than allowed   ─► deregistration (DeregisterCriticalServiceAfter)
 
 Every member that serves the Consul API does this, the leader first. The writes are idempotent, so a
-second member finds nothing left to do.
+second member finds nothing left to do. After a conflict, a write is retried only if the check
+still has no lease, because the conflict may be the client's next update.
 
 The store records when a check became critical by the writer's wall clock. A wrong or jumping clock
 must not deregister a live service, so each member measures the time on its monotonic clock from
@@ -31,6 +32,7 @@ from kvstore.frontends.consul.check_states import (
     definitions_of,
     heartbeat_check,
 )
+from kvstore.frontends.consul.nodes import ConsulNode
 from kvstore.frontends.consul.registration import Registrar
 from kvstore.frontends.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
@@ -87,17 +89,16 @@ class CheckReaper:
             node, check_id = next(iter(self._keys.expired))
             entry = self._view.find_by_check(node, check_id)
             if entry is not None:
-                await self._fail(entry, self._expired_checks(entry))
+                await self._fail(entry, self._expired_checks(entry.valid_instance))
             self._keys.expired.pop((node, check_id), None)
 
     async def _sweep(self) -> None:
         """Scans all checks with a TTL or a deregistration timeout, in case an expiry was missed."""
         for node in list(self._keys.nodes.values()):
             for check in node.checks:
-                id_ = check.definition.id
-                reported = not check.definition.ttl_s or self._keys.is_alive(node.name, id_)
-                if not reported and check.status != "critical":
-                    await self._registrar.update_node_check(node.name, id_, "critical", EXPIRED)
+                expire = partial(self._expire_node_check, check.definition.id)
+                if expire(node) is not node:
+                    await self._registrar.change_node(node.name, expire)
         missing = set()
         names = list(self._view.timed)
         async for name in time_sliced(names):
@@ -109,7 +110,7 @@ class CheckReaper:
             ):
                 await self._remove(entry)
                 continue
-            expired = self._expired_checks(entry)
+            expired = self._expired_checks(entry.instance)
             node_name = node_of(entry.instance)
             missing |= {(node_name, check.id) for check in expired}
             await self._fail(
@@ -127,9 +128,8 @@ class CheckReaper:
             if instance is not None and self._view.differs_from_node(instance):
                 await self._registrar.sync_with_node(instance)
 
-    def _expired_checks(self, entry: CatalogEntry) -> list[CheckDefinition]:
+    def _expired_checks(self, instance: Instance) -> list[CheckDefinition]:
         """Returns the service's expired TTL checks, excluding its heartbeat check."""
-        instance = entry.valid_instance
         definitions = definitions_of(instance)
         heartbeat = heartbeat_check(instance, definitions)
         return [
@@ -142,22 +142,38 @@ class CheckReaper:
 
     async def _fail(self, entry: CatalogEntry, expired: Iterable[CheckDefinition]) -> None:
         for check in expired:
+            expire = partial(self._expire_service_check, check)
             try:
-                await self._registry.amend(entry.name, partial(_mark_expired, check))
+                if expire(entry.valid_instance, 0) is not entry.instance:
+                    await self._registry.amend(entry.name, expire)
             except ValidationError as error:  # the instance is already at the size limit
                 _LOG.warning(
                     "%s: cannot mark expired check %r as critical: %s", entry.name, check.id, error
                 )
 
+    def _expire_service_check(
+        self, check: CheckDefinition, instance: Instance, now_ms: int
+    ) -> Instance:
+        """Returns the instance with the check marked as critical, if it is still expired."""
+        if not self._keys.try_settle() or check not in self._expired_checks(instance):
+            return instance
+        return after_check_update(
+            instance, check.id, "critical", EXPIRED, now_ms, is_heartbeat=False
+        )
+
+    def _expire_node_check(self, check_id: str, node: ConsulNode | None) -> ConsulNode | None:
+        """Returns the node with the check marked as critical, if it has expired."""
+        check = node.check(check_id) if node is not None else None
+        if node is None or check is None or check.status == "critical":
+            return node
+        if not check.definition.ttl_s or self._keys.is_alive(node.name, check_id):
+            return node
+        return node.after_check_update(check_id, "critical", EXPIRED, self._member.wall_ms())
+
     async def _remove(self, entry: CatalogEntry) -> None:
         """Deregisters a service unless it has changed since `entry` was read."""
         if self._registry.catalog.entry(entry.name) is entry:
             await self._registry.deregister(entry.name, CRITICAL_TOO_LONG, only_at=entry.revision)
-
-
-def _mark_expired(check: CheckDefinition, instance: Instance, now_ms: int) -> Instance:
-    """Returns the instance with the expired check marked as critical."""
-    return after_check_update(instance, check.id, "critical", EXPIRED, now_ms, is_heartbeat=False)
 
 
 class _CriticalSince(NamedTuple):

@@ -210,8 +210,8 @@ class NodeKeys:
 
     async def report(
         self, node: str, check_id: str, ttl_s: int, *, registered: bool = False
-    ) -> None:
-        """Records an update of a TTL check and restarts its TTL.
+    ) -> bool:
+        """Records an update of a TTL check and restarts its TTL. Returns whether it had expired.
 
         A check that is already `registered` can recover even while the store is full.
         """
@@ -219,8 +219,9 @@ class NodeKeys:
         current = self._leases.get((node, check_id))
         if current is None:
             permit_key(self._member, key)
-        elif await self._lease_client.renew(current.id, key) and current.ttl_s == ttl_s:
-            return
+        alive = current is not None and await self._lease_client.renew(current.id, key)
+        if alive and current is not None and current.ttl_s == ttl_s:
+            return False
         value = str(ttl_s).encode()
         try:
             async with self._lease_client.granted(ttl_s) as lease:
@@ -236,6 +237,7 @@ class NodeKeys:
         await self.refresh()
         if current is not None:
             await self._lease_client.revoke(current.id)
+        return not alive
 
     async def revoke_check(self, node: str, check_id: str) -> None:
         """Revokes the lease of a TTL check that was removed or redefined.

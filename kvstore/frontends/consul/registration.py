@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from kvstore.audit.request import note
 from kvstore.errors import EtcdError, detach
-from kvstore.frontends.consul.check_definitions import CheckRequest
+from kvstore.frontends.consul.check_definitions import CheckDefinition, CheckRequest
 from kvstore.frontends.consul.check_states import (
     SERVICE_MAINTENANCE,
     CheckState,
@@ -30,6 +30,7 @@ from kvstore.frontends.consul.check_states import (
     with_maintenance,
     without_check,
 )
+from kvstore.frontends.consul.limits import CHANGE_ATTEMPTS
 from kvstore.frontends.consul.node_keys import NodeKeys
 from kvstore.frontends.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.frontends.consul.nodes import MAINTENANCE, ConsulNode
@@ -41,7 +42,7 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.errors import TERM_ENDED
+from kvstore.registry.errors import CONTENDED, TERM_ENDED
 from kvstore.registry.leader_writes import IF_TERM, caught_up_term
 
 __all__ = ("Registrar",)
@@ -149,10 +150,23 @@ class Registrar:
         """
         node, service_id = node_of(requested), service_id_of(requested)
         async with self._lock(node, service_id):
-            await self._view.settle()
-            stored = await self._register(requested, check_requests, replace_checks, term)
+            write = partial(self._register, requested, check_requests, replace_checks, term)
+            stored = await self._retry_on_conflict(write)
         await self._remove_from_others(node, service_id, check_requests)
         return stored
+
+    async def _retry_on_conflict(self, write: Callable[[], Awaitable[T]]) -> T:
+        """Calls `write`, which derives a service from the view and stores it with `_put`, until no
+        other write comes between these steps."""
+        for _ in range(CHANGE_ATTEMPTS):
+            await self._view.settle()
+            try:
+                return await write()
+            except EtcdError as error:
+                if error != CONTENDED:
+                    raise
+                detach(error)
+        raise CONTENDED
 
     async def _register(
         self,
@@ -187,9 +201,8 @@ class Registrar:
             if in_service_maintenance(before):
                 await self._set_maintenance(new, str(consul_data(before)["maintenance"]))
             await self._registry.deregister(before.name, f"replaced by {new.name}")
-        stored_node = self._keys.nodes.get(node)
-        if stored_node is not None:
-            await self._apply_node_state(new, stored_node)
+        if stored_node is not None or node in self._keys.nodes:
+            await self._apply_node_state(new, node)
         if replace_checks and before is not None and in_service_maintenance(before):
             await self._set_maintenance(new, None)  # in Consul, maintenance mode is a check
         return stored
@@ -203,7 +216,11 @@ class Registrar:
         caught_up: bool = False,
     ) -> Instance:
         """Stores an instance, restarts the TTLs of its checks and returns it as it was stored. The
-        `moved` checks now belong to another service, and keep their leases."""
+        `moved` checks now belong to another service, and keep their leases.
+
+        `new` was derived from the catalog, so a concurrent change raises `CONTENDED`.
+        """
+        revision = self._registry.catalog.revision_of(new.name)
         node = node_of(new)
         definitions = definitions_of(new)
         heartbeat = heartbeat_check(new, definitions)
@@ -212,9 +229,11 @@ class Registrar:
             for each in own.values():
                 await self._keys.report(node, each.id, each.ttl_s)
             result = await self._registry.register(
-                new, persistent=not new.ttl_s, portless=True, caught_up=caught_up
+                new, persistent=not new.ttl_s, portless=True, caught_up=caught_up, only_at=revision
             )
-        except (EtcdError, ValidationError):
+        except (EtcdError, ValidationError) as error:
+            if error == CONTENDED:
+                raise  # the retry needs the new leases, and so may the competing write
             old = definitions_of(before) if before is not None else []
             for id_ in own.keys() - {each.id for each in old}:
                 await self._keys.revoke_check(node, id_)
@@ -237,8 +256,8 @@ class Registrar:
                 entry = await self.find(node, service_id)
                 if entry is None:
                     break
-                if (await self._registry.deregister(entry.name)).last is not None:
-                    await self._revoke_checks(entry.instance)
+                if (last := (await self._registry.deregister(entry.name)).last) is not None:
+                    await self._revoke_checks(last.instance)
                     return True
             return False
 
@@ -340,29 +359,33 @@ class Registrar:
             return after if after.has_state else None
 
         await self.catch_up()
-        await self._change_node(node, change)
+        await self.change_node(node, change)
 
-    async def _change_node(self, name: str, change: ChangeNode) -> None:
+    async def change_node(self, name: str, change: ChangeNode) -> None:
         """Updates a node's record and then propagates the change to its services."""
-        stored = await self._keys.change(name, change, self._batcher)
-        after = stored or ConsulNode(name, name)
+        await self._keys.change(name, change, self._batcher)
         await self._view.settle()
         for entry in self._view.on_node(name):
-            await self._apply_node_state(entry.valid_instance, after)
+            await self._apply_node_state(entry.valid_instance, name)
 
-    async def _apply_node_state(self, instance: Instance, node: ConsulNode) -> None:
-        """Applies the node's checks and maintenance mode to a service."""
-        await self._registry.catalog.wait_in_sync()
-        entry = self._registry.catalog.entry(instance.name)
-        current = entry.instance if entry is not None else None
-        if current is None or node.apply_to(current, 0) is not current:
+    async def _apply_node_state(self, instance: Instance, name: str) -> None:
+        """Applies a node's checks and maintenance mode to a service. Starts over if the node
+        changes in the meantime, because that writer may have found the service up to date."""
+        applied = None
+        for _ in range(CHANGE_ATTEMPTS):
+            await self._keys.refresh()
+            node = self._keys.nodes.get(name) or ConsulNode(name, name)
+            entry = self._registry.catalog.entry(instance.name)
+            current = entry.instance if entry is not None else None
+            if node == applied or current is None or node.apply_to(current, 0) is current:
+                return
             await self._registry.amend(instance.name, node.apply_to)
+            applied = node
+        raise CONTENDED
 
     async def sync_with_node(self, instance: Instance) -> None:
         """Applies the current state of its node to a service that an agent registered."""
-        name = node_of(instance)
-        await self._keys.refresh()
-        await self._apply_node_state(instance, self._keys.nodes.get(name) or ConsulNode(name, name))
+        await self._apply_node_state(instance, node_of(instance))
 
     # ---- checks ----------------------------------------------------------------------------
 
@@ -373,22 +396,27 @@ class Registrar:
         check_request = self._inherit(node, service_id, check_request)
         if service_id:
             async with self._lock(node, service_id):
-                entry = await self.find(node, service_id)
-                if entry is None:
+                add = partial(self._add_service_check, node, service_id, check_request)
+                if not await self._retry_on_conflict(add):
                     return False
-                new = with_check(entry.valid_instance, check_request, self._member.wall_ms())
-                await self._put(new, entry.valid_instance)
         else:
             definition = check_request.definition
             if definition.ttl_s:
                 await self._keys.report(node, definition.id, definition.ttl_s)
             now_ms = self._member.wall_ms()
-            await self._change_node(
+            await self.change_node(
                 node,
                 lambda before: (before or ConsulNode(node, node)).with_check(check_request, now_ms),
             )
         await self._remove_from_others(node, service_id, (check_request,))
         return True
+
+    async def _add_service_check(self, node: str, service_id: str, request: CheckRequest) -> bool:
+        entry = await self.find(node, service_id)
+        if entry is not None:
+            before = entry.valid_instance
+            await self._put(with_check(before, request, self._member.wall_ms()), before)
+        return entry is not None
 
     def _other_owners(
         self, node: str, service_id: str, check_ids: Collection[str]
@@ -466,43 +494,41 @@ class Registrar:
                 after = before and reduce(ConsulNode.without_check, check_ids, before)
                 return after if after is not None and after.has_state else None
 
-            await self._change_node(owner.name, change)
+            await self.change_node(owner.name, change)
             for check_id in () if moved else check_ids:
                 await self._keys.revoke_check(owner.name, check_id)
             return
-        async with self._lock(node_of(owner.valid_instance), service_id_of(owner.valid_instance)):
+
+        async def remove() -> None:
             entry = self._registry.catalog.entry(owner.name)
             before = entry.instance if entry is not None else None
             if before is not None and any(_defines(before, each) for each in check_ids):
                 after = reduce(without_check, check_ids, before)
                 await self._put(after, before, check_ids if moved else ())
 
+        async with self._lock(node_of(owner.valid_instance), service_id_of(owner.valid_instance)):
+            await self._retry_on_conflict(remove)
+
     async def update_check(
         self, node: str, check_id: str, status: str, output: str, *, store_output: bool = False
     ) -> bool:
         """Applies a check update. Returns False if the check does not exist or is run by the
-        cluster. Without `store_output`, only a change of status is written."""
+        cluster. Without `store_output`, only a change of status is written. With it, the update is
+        part of a registration, which has caught up."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
-        # The client sends no further update while this member catches up.
-        lease = self._keys.lease_of(node, check_id)
-        with self._registry.keeping_alive((lease,) if lease else (), (), PRINCIPAL.get()):
-            return await self._update_check(node, check_id, status, output, store_output)
-
-    async def _update_check(
-        self, node: str, check_id: str, status: str, output: str, store_output: bool
-    ) -> bool:
+        if not store_output:
+            # The client sends no further update while this member catches up.
+            with self._registry.keeping_alive(self._leases_of(node, check_id), (), PRINCIPAL.get()):
+                await self.catch_up()
         found = await self._with_check(node, check_id)
-        if isinstance(found, ConsulNode):
-            await self.catch_up()  # an update that seems redundant is not written
-            found = await self._with_check(node, check_id)
         if found is None:
             return False
         if isinstance(found, ConsulNode):
             check = found.check(check_id)
-            if check is not None and check.definition.ttl_s:
-                await self._keys.report(node, check_id, check.definition.ttl_s, registered=True)
-            if check is not None and (check.status != status or store_output):
-                await self.update_node_check(node, check_id, status, output)
+            assert check is not None
+            expired = await self._restart_ttl(node, check.definition)
+            if check.status != status or store_output or expired:
+                await self.update_node_check(node, check_id, status, output, expired=expired)
             return True
         instance = found.valid_instance
         definitions = definitions_of(instance)
@@ -510,24 +536,47 @@ class Registrar:
         if definition.interval:
             return False  # clients cannot update a cluster-run check
         is_heartbeat = heartbeat_check(instance, definitions) == check_id
-        if definition.ttl_s and not is_heartbeat:
-            await self._keys.report(node, check_id, definition.ttl_s, registered=True)
-        await self._registry.amend(
-            found.name,
-            lambda each, now_ms: after_check_update(
+        expired = not is_heartbeat and await self._restart_ttl(node, definition)
+
+        def change(each: Instance, now_ms: int) -> Instance:
+            if expired:
+                each = after_check_update(each, check_id, "critical", output, now_ms)
+            return after_check_update(
                 each, check_id, status, output, now_ms, store_output=store_output
-            ),
-            is_heartbeat=is_heartbeat,
-        )
+            )
+
+        await self._registry.amend(found.name, change, is_heartbeat=is_heartbeat, caught_up=True)
         return True
 
-    async def update_node_check(self, node: str, check_id: str, status: str, output: str) -> None:
-        """Applies an update of a node-level check."""
+    def _leases_of(self, node: str, check_id: str) -> list[int]:
+        """Returns the leases that an update of a check renews, as far as this member knows."""
+        if lease := self._keys.lease_of(node, check_id):
+            return [lease]
+        return [
+            each.lease
+            for each in self._view.check_owners(node, check_id)
+            if heartbeat_check(each.valid_instance, definitions_of(each.valid_instance)) == check_id
+        ]
+
+    async def _restart_ttl(self, node: str, check: CheckDefinition) -> bool:
+        """Renews a check's own lease, and returns whether it had expired. The update must then be
+        written even if the status looks unchanged, to void a pending write of the expiry."""
+        if not check.ttl_s:
+            return False
+        return await self._keys.report(node, check.id, check.ttl_s, registered=True)
+
+    async def update_node_check(
+        self, node: str, check_id: str, status: str, output: str, *, expired: bool = False
+    ) -> None:
+        """Applies an update of a node-level check, whose TTL may have `expired` before."""
         now_ms = self._member.wall_ms()
-        await self._change_node(
-            node,
-            lambda before: before and before.after_check_update(check_id, status, output, now_ms),
-        )
+
+        def change(before: ConsulNode | None) -> ConsulNode | None:
+            if before is not None and expired:
+                before = before.after_check_update(check_id, "critical", output, now_ms)
+            return before and before.after_check_update(check_id, status, output, now_ms)
+
+        await self.change_node(node, change)
 
 
 def _states_of(owner: ConsulNode | CatalogEntry) -> list[CheckState]:

@@ -44,11 +44,12 @@ class WriteEndpoints:
         if is_wildcard(host):
             raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(host))
         name = requested.name
+        await self._catch_up(name)
         if _is_outdated(requested, self._stored(name)) and await self._heartbeat(
             name, await self._authorize(name)
         ):
             return empty(NO_CONTENT)
-        await self._registry.register(requested, portless=True)
+        await self._registry.register(requested, portless=True, caught_up=True)
         return empty(NO_CONTENT)
 
     async def renew(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
@@ -65,7 +66,7 @@ class WriteEndpoints:
         instance = self._stored(name)
         if instance is not None and _must_register(instance, client_dirty_ms):
             # The client may have just registered through another member.
-            await self._registry.catalog.catch_up()
+            await self._catch_up(name)
             instance = self._stored(name)
         if instance is not None:
             if _must_register(instance, client_dirty_ms):
@@ -79,6 +80,12 @@ class WriteEndpoints:
         return empty(
             HTTPStatus.OK if await self._heartbeat(name, permitted) else HTTPStatus.NOT_FOUND
         )
+
+    async def _catch_up(self, name: InstanceName) -> None:
+        """Waits for every committed change. The client sends no heartbeat in the meantime, so the
+        instance is kept alive."""
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+            await self._registry.catch_up()
 
     def _stored(self, name: InstanceName) -> Instance | None:
         entry = self._registry.catalog.entry(name)
@@ -131,7 +138,7 @@ class WriteEndpoints:
         """
         name = instance_name(app, id_)
         hint = req.status()
-        await self._registry.catalog.catch_up()
+        await self._registry.catch_up()
         instance = self._stored(name)
         if instance is not None and instance.override is not None:
             if hint is None and "eureka" in instance.extra:

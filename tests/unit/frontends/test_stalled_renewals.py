@@ -13,6 +13,7 @@ from kvstore.frontends.consul import app as consul
 from kvstore.frontends.eureka import app as eureka
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import registry_pb2, rpc_pb2
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
 from tests.support.frontend_users import Users
@@ -102,7 +103,12 @@ async def eureka_renewals(client):
         "status": "UP",
     }
     assert (await client.http("POST", "/eureka/apps/SHOP", {"instance": instance})).status == 204
-    return [lambda: client.http("PUT", "/eureka/apps/SHOP/a")]
+    again = {"instance": {**instance, "instanceId": "b"}}
+    assert (await client.http("POST", "/eureka/apps/SHOP", again)).status == 204
+    return [
+        lambda: client.http("PUT", "/eureka/apps/SHOP/a"),
+        lambda: client.http("POST", "/eureka/apps/SHOP", again),
+    ]
 
 
 @pytest.mark.parametrize("authenticated", [False, True])
@@ -127,6 +133,10 @@ async def test_nothing_expires(tmp_path, app, http_renewals, role, authenticated
         heartbeat = registry_pb2.HeartbeatRequest(leases=instance_leases)
         path = f"/{registry_pb2.DESCRIPTOR.package}.Registry/Heartbeat"
         renewals += [client.keep_alive, lambda: client.calls.call(path, heartbeat, client.caller)]
+        registry = opened.world.registries[stalled.config.name].service
+        renewals.append(lambda: registry.register(payment(2, ttl_s=2)))
+        PRINCIPAL.set(MEMBER)
+        await renewals[-1]()
         await stalled.linearize()
         leases = set(stalled.machine.leases)
         changes = Observer(leader, None)

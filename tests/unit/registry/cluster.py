@@ -159,3 +159,13 @@ async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> As
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+
+
+@asynccontextmanager
+async def lagging(registry: Registry) -> AsyncIterator[None]:
+    """Stops a member from applying entries, until a moment after the block."""
+    await registry.catalog.catch_up()
+    applier = registry.node.running.core.applier
+    applier.pause()
+    yield
+    asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)

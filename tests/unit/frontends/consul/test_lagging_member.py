@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 from kvstore.model.instances import Status
-from tests.unit.frontends.consul.api import ConsulClient, serving
-from tests.unit.registry.cluster import payment
+from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
+from tests.unit.registry.cluster import lagging, payment
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 REGISTER, DEREGISTER = "catalog/register", "catalog/deregister"
@@ -29,8 +26,10 @@ REMOVE_CHECK = ("agent/check/deregister/up", {})
 ADD_WEB_CHECK = ("agent/service/register", {"Name": "web", "Check": {"CheckID": "up", "TTL": "1h"}})
 PASS_CHECK = ("agent/check/pass/up", {})
 FAIL_CHECK = ("agent/check/fail/up", {})
+ADD_DB_CHECK = ("agent/service/register", {**ADD_WEB_CHECK[1], "Name": "db"})
+DELETE_NODE = ("txn", [{"Node": {"Verb": "delete", "Node": {"Node": "n"}}}])
 
-Write = tuple[str, dict[str, Any]]
+Write = tuple[str, Any]
 CASES: dict[str, tuple[Write, Write, Write]] = {
     "service": ((REGISTER, WEB), (DEREGISTER, REMOVE_WEB), (REGISTER, WEB)),
     "node": ((REGISTER, NODE), (DEREGISTER, NODE), (REGISTER, NODE)),
@@ -44,6 +43,8 @@ CASES: dict[str, tuple[Write, Write, Write]] = {
     "node check": (ADD_CHECK, REMOVE_CHECK, ADD_CHECK),
     "node check update": (ADD_CHECK, PASS_CHECK, FAIL_CHECK),
     "service check update": (ADD_WEB_CHECK, PASS_CHECK, FAIL_CHECK),
+    "moved check": (ADD_WEB_CHECK, ADD_DB_CHECK, PASS_CHECK),
+    "transaction": ((REGISTER, WEB), (REGISTER, DB), DELETE_NODE),
 }
 """A write that all members have applied, one that a follower has not, and the last write."""
 
@@ -57,16 +58,6 @@ async def state(api: ConsulClient) -> Any:
 async def reset(api: ConsulClient) -> None:
     for node in await api.get("catalog/nodes?consistent"):
         await api.put(DEREGISTER, {"Node": node["Node"]})
-
-
-@asynccontextmanager
-async def lagging(api: ConsulClient, name: str) -> AsyncIterator[None]:
-    """Stops a member from applying entries, until a moment after the block."""
-    await api(name).get("catalog/nodes?consistent")
-    applier = api.opened.world.registries[name].node.running.core.applier
-    applier.pause()
-    yield
-    asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)
 
 
 @on_leaping_loop
@@ -84,7 +75,7 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
 
             await reset(api(leader))
             await api(leader).put(*first)
-            async with lagging(api, follower):
+            async with lagging(world.registries[follower]):
                 await api(leader).put(*missed)
             await api(follower).put(*last)
             results[case] = await state(api(follower))
@@ -93,7 +84,7 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
         # The same through the registry's own API.
         registry, instance = world.registries[follower].service, payment(1)
         await registry.register(instance, persistent=True)
-        async with lagging(api, follower):
+        async with lagging(world.registries[follower]):
             await world.registries[leader].service.deregister(instance.name)
         assert (await registry.register(instance, persistent=True)).created
 
@@ -104,8 +95,38 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
         }
         for case, change in changes.items():
             await change(registry, Status.DOWN)
-            async with lagging(api, follower):
+            async with lagging(world.registries[follower]):
                 await change(ahead, Status.UP)
             await change(registry, Status.DOWN)
             await ahead.catalog.catch_up()
             assert ahead.catalog.entry(name).instance.status is Status.DOWN, case
+
+
+@on_leaping_loop
+async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
+        ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
+        first, second = [
+            json_of(await ahead.request("PUT", "session/create", {"LockDelay": "60s"}))["ID"]
+            for _ in range(2)
+        ]
+        async with lagging(follower):
+            await ahead.put(f"kv/counted?acquire={first}")
+            await ahead.put(f"kv/counted?release={first}")
+        await behind.put(f"kv/counted?acquire={second}")
+        assert (await behind.get("kv/counted"))[0]["LockIndex"] == 2
+
+        async with lagging(follower):
+            await ahead.put(f"kv/delayed?acquire={first}")
+            await ahead.put(f"session/destroy/{first}")
+            await ahead.request("DELETE", "kv/delayed")
+        assert json_of(await behind.request("PUT", f"kv/delayed?acquire={second}")) is False
+
+        # A check that has moved to the node keeps its lease when its former service is removed.
+        await ahead.put(*ADD_WEB_CHECK)
+        async with lagging(follower):
+            await ahead.put(*ADD_CHECK)
+        await behind.put("agent/service/deregister/web")
+        await leader.catalog.catch_up()
+        assert any(each.lease for each in leader.catalog.consul_keys.values())

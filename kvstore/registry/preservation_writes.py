@@ -1,0 +1,35 @@
+"""Builds the writes with which an operator configures or ends self-preservation."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.model.names import ServiceName, guard_key, settings_key
+from kvstore.registry.catalog import SelfPreservationRecord
+from kvstore.registry.expiry import CONFIRMED
+from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+
+__all__ = ("end_write", "settings_write")
+
+
+def settings_write(service: ServiceName, guard: Mapping[str, Any]) -> BatchItem:
+    """Returns the write that replaces a service's settings, or deletes them if `guard` is empty."""
+    key = settings_key(service)
+    if not guard:
+        return BatchItem(key, ANY_REVISION, BatchAction.DELETE)
+    return BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, _json({"guard": dict(guard)}))
+
+
+def end_write(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:
+    """Returns the write that ends self-preservation (see `expiry`)."""
+    key = guard_key(service)
+    if not confirm:
+        return BatchItem(key, record.revision, BatchAction.DELETE)
+    value = _json({**record.fields, "state": CONFIRMED})
+    return BatchItem(key, record.revision, BatchAction.PUT_KEEP, value)
+
+
+def _json(data: Mapping[str, Any]) -> bytes:
+    return json.dumps(data, sort_keys=True, separators=(",", ":")).encode()
