@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import struct
 import time
@@ -10,7 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import dns.asyncquery
 import dns.flags
@@ -196,6 +197,29 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
         writer.close()
     await endpoint.stop()
     bound.udp[0].close()
+
+
+@pytest.mark.patches
+@on_loop
+async def test_tcp_flood_lets_other_threads_run_after_each_full_slice() -> None:
+    """Without a sleep, the storage threads rarely get the GIL, which delays every write."""
+    counts = DnsCounters()
+    responder = Responder(SETTINGS, many(1), lambda _work: None, counts)  # type: ignore[arg-type]
+    scheduler, transport = Mock(Scheduler), Mock(asyncio.Transport)
+    transport.get_extra_info.return_value = None
+    transport.is_closing.return_value = False
+    connection = TcpEndpoint(responder, scheduler, counts).connect()
+    connection.connection_made(transport)
+    connection.data_received(10 * (struct.pack(">H", len(query())) + query()))
+    (work,) = scheduler.submit.call_args.args
+
+    with patch("kvstore.frontends.dns.tcp.sleep", create=True) as sleep:
+        for slices in (1, 2, 3):
+            assert work(-math.inf), "queries remain after the deadline"
+            assert (transport.write.call_count, sleep.call_count) == (slices, slices)
+        assert not work(math.inf)
+        assert (transport.write.call_count, sleep.call_count) == (10, 3)
+    connection.connection_lost(None)
 
 
 @on_loop
