@@ -287,9 +287,9 @@ class Registrar:
 
     # ---- nodes -----------------------------------------------------------------------------
 
-    async def register_node(self, node: ConsulNode) -> None:
+    async def register_node(self, node: ConsulNode, term: int = 0) -> None:
         """Registers a node or updates its attributes, retaining its checks. As in Consul, it
-        replaces a node that has the same ID and another name.
+        replaces a node that has the same ID and another name. `term` is as in `register`.
 
         Raises `ValidationError` if the address is not valid for the node's services.
         """
@@ -310,11 +310,15 @@ class Registrar:
             replaced = self._keys.with_id(node.id)
         for name in replaced:
             self._permit_deregistering(name)
-        await self._keys.change(
-            node.name,
-            lambda before: node if before is None else before.with_attributes(node),
-            self._batcher,
-        )
+        previous = IF_TERM.set(term)
+        try:
+            await self._keys.change(
+                node.name,
+                lambda before: node if before is None else before.with_attributes(node),
+                self._batcher,
+            )
+        finally:
+            IF_TERM.reset(previous)
         for name in replaced:
             await self.deregister_node(name)
         for entry in moved:

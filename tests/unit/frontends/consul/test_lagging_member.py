@@ -5,7 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from kvstore.frontends.consul import registration
 from kvstore.model.instances import Status
+from kvstore.model.names import ServiceName
 from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.registry.cluster import lagging, payment
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -101,6 +105,13 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
             await ahead.catalog.catch_up()
             assert ahead.catalog.entry(name).instance.status is Status.DOWN, case
 
+        # An override ends with its instance, even if the next registration has no lease.
+        await registry.register(instance._replace(ttl_s=3600))
+        async with lagging(world.registries[follower]):
+            await ahead.deregister(name)
+        again = await registry.register(instance, persistent=True)
+        assert (again.created, again.entry.valid_instance.override) == (True, None)
+
 
 @on_leaping_loop
 async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -> None:
@@ -130,3 +141,23 @@ async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -
         await behind.put("agent/service/deregister/web")
         await leader.catalog.catch_up()
         assert any(each.lease for each in leader.catalog.consul_keys.values())
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_deposed_leader_moves_all_services_of_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        deposed, heir = await api.opened.world.leader(), await api.opened.world.follower()
+        behind, ahead = api(deposed.node.config.name), api(heir.node.config.name)
+        await behind.put(REGISTER, NODE)
+        term = deposed.node.term
+        await deposed.node.move_leader(heir.node.member_id, 10)
+        async with lagging(deposed):
+            await ahead.put(REGISTER, DB)
+        monkeypatch.setattr(registration, "caught_up_term", lambda _node: term)
+        await behind.put(REGISTER, {**WEB, "Address": "10.0.0.2"})
+        await deposed.catalog.catch_up()
+        (db,) = deposed.catalog.entries(ServiceName("default", "db"))
+        assert db.valid_instance.address == "10.0.0.2"
