@@ -33,6 +33,8 @@ class CommitNotifier:
         self._loop = loop
         self._send = send
         self._waiting: dict[int, CommitNotice] = {}
+        self._due: dict[int, CommitNotice] = {}
+        """The notices that are sent as soon as the client responses have been flushed."""
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
         self._forwarded_at: dict[int, float] = {}
@@ -53,6 +55,7 @@ class CommitNotifier:
         """Records outgoing messages. An append among them supersedes the peer's pending notice."""
         if Append in map(type, messages):
             self._waiting.pop(peer_id, None)
+            self._due.pop(peer_id, None)
             last, _ = self._appended.get(peer_id, (-1.0, 0.0))
             self._appended[peer_id] = self._loop.time(), last
 
@@ -73,7 +76,8 @@ class CommitNotifier:
         if self.has_clients(peer_id) or not self.has_write_burst(peer_id):
             # Client responses are flushed at the end of the next loop iteration. Waking two
             # followers takes as long as processing a put, so it must happen after that.
-            self._loop.call_soon(self._loop.call_soon, self._send_one, notice)
+            self._due[peer_id] = notice
+            self._loop.call_soon(self._loop.call_soon, self._send_due, peer_id)
             return
         self._waiting[peer_id] = notice
         if self._timer is None:
@@ -81,8 +85,10 @@ class CommitNotifier:
                 NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)
             )
 
-    def _send_one(self, notice: CommitNotice) -> None:
-        self._send(notice.to, [notice])
+    def _send_due(self, peer_id: int) -> None:
+        notice = self._due.pop(peer_id, None)
+        if notice is not None:
+            self._send(peer_id, [notice])
 
     def _send_overdue(self, overdue: dict[int, CommitNotice]) -> None:
         """Sends the notices that were pending when the timer was set, and rearms it for newer
@@ -100,5 +106,6 @@ class CommitNotifier:
     def close(self) -> None:
         """Discards all pending notices."""
         self._waiting.clear()
+        self._due.clear()
         if self._timer is not None:
             self._timer.cancel()
