@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 
 from tests.fuzz.registry import Feed, RejectedError, Target
-from tests.support.fast_path import Site, get, serving_site
+from tests.support.fast_path import Site, get, put, serving_site
 
 __all__ = ("TARGETS",)
 
@@ -19,7 +19,9 @@ _PUT = b"PUT /echo HTTP/1.1\r\nHost: ok\r\n"
 
 async def _compare(site: Site, data: bytes) -> None:
     """Follows the input with a recorded request, which shows where the server thinks it ends."""
-    chunks = [_VALUE, *re.split(rb"(?<=\r\n\r\n)", data)[:12], _VALUE, _VALUE]
+    parts = re.split(rb"(?<=\r\n\r\n)(?!body)", data)[:12]
+    chunks = [_VALUE, *parts, _VALUE, _VALUE]
+    site.writes.clear()
     expected = await site.talk(chunks, plain=True)
     assert await site.talk(chunks) == expected
     if any(status != b"200" for status, _, _ in expected):
@@ -44,6 +46,7 @@ def _seeds() -> list[bytes]:
     length = b"Content-Length: %d\r\n\r\n" % len(_VALUE)
     return [
         _VALUE * 2,
+        put(b"body\r\n\r\n") * 3,
         get("/value?index=1", "Token: good", "X-Request-Id: 1", "Connection: keep-alive") * 2,
         get("/value", "Content-Length: 0", "traceparent: 00") * 2,
         _PUT + length + _VALUE,

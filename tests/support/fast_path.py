@@ -12,22 +12,34 @@ from typing import Any
 from aiohttp import web
 
 from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.fast_path import SharedWait, exchange_of, offer
+from kvstore.frontends.http.fast_path import (
+    SharedWait,
+    exchange_of,
+    offer,
+    offer_write,
+    started_write,
+)
+from kvstore.frontends.http.replays import Write
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.http.websocket_limits import limited_protocol_factory
 from tests.fuzz.sockets import FakeSocket, settle
 
-__all__ = ("Site", "get", "responses_in", "serving_site")
+__all__ = ("Site", "get", "put", "responses_in", "serving_site")
 
 Response = tuple[bytes, list[bytes], bytes]
 """The status, the sorted headers without the date's value, and the body."""
 
 _HEAD = re.compile(rb"HTTP/1\.[01] (\d{3}) [^\r]*\r\n((?:[^\r]+\r\n)*)\r\n")
+_STORED = "stored"
 _QUIET = logging.Logger("quiet", logging.CRITICAL)
 
 
 def get(target: str, *headers: str, host: str = "ok") -> bytes:
     return "\r\n".join((f"GET {target} HTTP/1.1", f"Host: {host}", *headers, "", "")).encode()
+
+
+def put(body: bytes, *headers: str) -> bytes:
+    return b"PUT" + get("/write", f"Content-Length: {len(body)}", *headers)[3:] + body
 
 
 def responses_in(data: bytes | bytearray) -> list[Response]:
@@ -41,17 +53,21 @@ def responses_in(data: bytes | bytearray) -> list[Response]:
 
 
 class Site:
-    """Serves a versioned value at `/value`, which `?index` waits for, and echoes other requests."""
+    """Serves a versioned value at `/value`, which `?index` waits for, collects the bodies sent to
+    `/write`, and echoes other requests."""
 
     def __init__(self, middlewares: Sequence[Any]) -> None:
         self.version = 1
         self.tokens = {"", "good"}
         self.handled = 0
         self.waiting = 0
+        self.writes: list[bytes] = []
         self._changed = asyncio.Event()
         self.sockets: list[FakeSocket] = []
         app = web.Application(middlewares=[host_check(("ok",))])
         app.router.add_get("/value", self._value)
+        app.router.add_put("/value", self._value)
+        app.router.add_put("/write", self._write)
         app.router.add_get("/socket", self._socket)
         app.router.add_route("*", "/ignore", self._ignore)
         app.router.add_route("*", "/echo", self._echo)
@@ -67,9 +83,11 @@ class Site:
             manager, access_log=None, logger=_QUIET, auto_decompress=False
         )
 
-    def connect(self, data: bytes = b"", *, plain: bool = False) -> FakeSocket:
+    def connect(
+        self, data: bytes = b"", *, plain: bool = False, address: str = "127.0.0.1"
+    ) -> FakeSocket:
         """Opens a connection. With `plain`, only aiohttp serves it."""
-        sock = FakeSocket((self._connect_plain if plain else self._connect)())
+        sock = FakeSocket((self._connect_plain if plain else self._connect)(), address)
         self.sockets.append(sock)
         sock.feed(data)
         return sock
@@ -123,6 +141,29 @@ class Site:
             offer(request, lambda: self.version == version)
         body = f"{version} {token} {request.headers.get('Accept-Encoding')}".encode()
         return web.Response(body=body * (10_000 if "large" in query else 1))
+
+    async def _write(self, request: web.Request) -> web.Response:
+        self.handled += 1
+        token = request.headers.get("Token", "")
+        if token not in self.tokens:
+            return web.Response(status=403)
+        if exchange := exchange_of(request):
+            exchange.is_authorized = lambda: token in self.tokens
+        result = await (started_write(request) or self._store(await request.read()))
+        if result is _STORED:
+            offer_write(request, Write(self._store, _STORED))
+        return web.Response(text=result)
+
+    async def _store(self, body: bytes) -> str:
+        self.writes.append(body)
+        self.waiting += 1
+        try:
+            await (self._changed.wait() if body == b"wait" else asyncio.sleep(0))
+        finally:
+            self.waiting -= 1
+        if body == b"fail":
+            raise web.HTTPConflict
+        return "unusual" if body == b"unusual" else _STORED
 
     async def _echo(self, request: web.Request) -> web.Response:
         body = await request.read()

@@ -114,7 +114,13 @@ class AgentWrites:
     # ---- services --------------------------------------------------------------------------
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
-        body = read(AGENT_SERVICE, await req.object())
+        replace_checks = req.flag("replace-existing-checks")
+        return await req.write(partial(self._register_on, self._node(req), replace_checks), EMPTY)
+
+    async def _register_on(
+        self, node: str, replace_checks: bool, raw: Mapping[str, Any]
+    ) -> ConsulResult:
+        body = read(AGENT_SERVICE, raw)
         name = body.get("Name", "")
         if not name:
             raise ApiError(HTTPStatus.BAD_REQUEST, "Missing service name")
@@ -125,9 +131,7 @@ class AgentWrites:
         service_id = body.get("ID") or name
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         check_requests = parse_service_checks(body, service_id, name)
-        node = self._node(req)
         requested = instance_of({**body, "ID": service_id, "Service": name}, node)
-        replace_checks = req.flag("replace-existing-checks")
         register = partial(
             self._registrar.register, requested, check_requests, replace_checks=replace_checks
         )

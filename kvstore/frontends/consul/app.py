@@ -51,6 +51,7 @@ from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
+from kvstore.frontends.http.fast_path import started_write
 from kvstore.model.names import ValidationError
 
 __all__ = ("RouteGroup", "Handler", "Router", "Routes", "key_groups", "make_app", "service_groups")
@@ -139,11 +140,12 @@ class Router(HttpApi):
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         req = ConsulRequest(request, name, self._context.authenticator.require_user)
         self._check(req)
-        req.permissions = await self._context.authenticator.authenticate(request, req.token)
+        if started_write(request) is None:  # otherwise the fast path has authenticated the client
+            req.permissions = await self._context.authenticator.authenticate(request, req.token)
         retries = _READ_RETRIES if request.method == "GET" else 0
         while True:
             try:
-                result = await handler(req)
+                result = await (started_write(request) or handler(req))
                 offer_result(req, result, self._context.registry)
                 return await respond(req, result, has_leader=self._context.registry.has_leader)
             except WrongDatacenterError as redirect:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Final
 
 from kvstore.frontends.consul.body_fields import CATALOG_DEREGISTRATION, CATALOG_REGISTRATION, read
 from kvstore.frontends.consul.catalog_operations import catalog_service
@@ -43,6 +43,7 @@ __all__ = ("CatalogEndpoints",)
 
 
 Rows = list[dict[str, Any]]
+_TRUE: Final = ConsulResult(True)
 
 
 class CatalogEndpoints:
@@ -53,9 +54,11 @@ class CatalogEndpoints:
         self._view = reader.view
         self._reader = reader
         self._registrar = registrar
-        self.routes = {
-            ("PUT", "catalog/register"): self._register,
-            ("PUT", "catalog/deregister"): self._deregister,
+        self.routes: Mapping[
+            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
+        ] = {
+            ("PUT", "catalog/register"): lambda req: req.write(self._register, _TRUE),
+            ("PUT", "catalog/deregister"): lambda req: req.write(self._deregister, _TRUE),
             ("GET", "catalog/services"): self._services,
             ("GET", "catalog/service/"): self._service,
             ("GET", "catalog/nodes"): self._nodes,
@@ -144,8 +147,8 @@ class CatalogEndpoints:
 
     # ---- writes --------------------------------------------------------------------------
 
-    async def _register(self, req: ConsulRequest) -> ConsulResult:
-        body = read(CATALOG_REGISTRATION, await req.object())
+    async def _register(self, raw: Mapping[str, Any]) -> ConsulResult:
+        body = read(CATALOG_REGISTRATION, raw)
         name, address = body.get("Node", ""), body.get("Address", "")
         self._check_datacenter(body)
         if not name:
@@ -165,7 +168,7 @@ class CatalogEndpoints:
         own = [check for owner, check in checks if owner == service_id]
         store = partial(self._store, body, service, requested, checks)
         await self._registrar.on_current_state(store, requested, own)
-        return ConsulResult(True)
+        return _TRUE
 
     async def _store(
         self,
@@ -241,8 +244,8 @@ class CatalogEndpoints:
             node, check.definition.id, check.status, check.output, store_output=True
         )
 
-    async def _deregister(self, req: ConsulRequest) -> ConsulResult:
-        body = read(CATALOG_DEREGISTRATION, await req.object())
+    async def _deregister(self, raw: Mapping[str, Any]) -> ConsulResult:
+        body = read(CATALOG_DEREGISTRATION, raw)
         self._check_datacenter(body)
         node = body.get("Node", "")
         if not node:
@@ -253,7 +256,7 @@ class CatalogEndpoints:
             await self._registrar.remove_check(node, body["CheckID"])
         else:
             await self._registrar.deregister_node(node)
-        return ConsulResult(True)
+        return _TRUE
 
 
 def _unknown_service(service_id: str, check_id: str) -> ApiError:

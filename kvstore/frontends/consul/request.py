@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
@@ -17,12 +17,17 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
-from kvstore.frontends.http.fast_path import SharedWait
+from kvstore.frontends.http.fast_path import SharedWait, offer_write
 from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.store.node.users import UserPermissions
+from kvstore.frontends.http.replays import Write
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.users import Principal, UserPermissions
 
 __all__ = ("ConsulRequest", "agent_of", "json_of")
 
+T = TypeVar("T")
+
+_DECODE_FAILED: Final = "Request decode failed"
 _FALSE: Final = ("false", "f", "0")
 _TRUE: Final = ("", "true", "t", "1")
 
@@ -132,16 +137,37 @@ class ConsulRequest:
             raise BodyTooLargeError(len(self._body), max_bytes)
         return self._body
 
-    async def json(self, error_prefix: str = "Request decode failed") -> Any:
+    async def json(self, error_prefix: str = _DECODE_FAILED) -> Any:
         """Parses the body as JSON, regardless of its Content-Type."""
         return await parse_body(await self.body(), partial(json_of, error_prefix=error_prefix))
 
-    async def object(self, error_prefix: str = "Request decode failed") -> Mapping[str, Any]:
+    async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
-        value = await self.json(error_prefix)
-        if not isinstance(value, dict):
-            raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
-        return value
+        return _as_object(await self.json(error_prefix), error_prefix)
+
+    async def write(self, apply: Callable[[Mapping[str, Any]], Awaitable[T]], usual: T) -> T:
+        """Passes the body's JSON object to `apply`, and returns its result.
+
+        If that is `usual`, the HTTP fast path calls `apply` itself for later requests that differ
+        only in their body. It must not refer to this request.
+        """
+        result = await apply(await self.object())
+        if result is usual:
+            offer_write(self.request, Write(partial(_apply_as, PRINCIPAL.get(), apply), usual))
+        return result
+
+
+def _apply_as(
+    principal: Principal | None, apply: Callable[[Mapping[str, Any]], Awaitable[T]], body: bytes
+) -> Awaitable[T]:
+    PRINCIPAL.set(principal)
+    return apply(_as_object(json_of(body), _DECODE_FAILED))
+
+
+def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:
+    if not isinstance(value, dict):
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+    return value
 
 
 def _with_jitter(seconds: float) -> float:
@@ -153,7 +179,7 @@ def agent_of(req: ConsulRequest, context: ServerContext) -> str:
     return req.client or context.host or "127.0.0.1"
 
 
-def json_of(body: bytes, error_prefix: str = "Request decode failed") -> Any:
+def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:
     """Parses a JSON body. Raises `ApiError`."""
     if not body.strip():
         raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")

@@ -4,6 +4,9 @@ A request is served here only if it arrives in one piece while aiohttp has no un
 responses stay in order. All other bytes go to aiohttp unchanged and without delay; they are only
 scanned for the end of each request. After any request that `HeadParser` finds unusual, aiohttp gets
 the rest of the connection unscanned, so the two parsers cannot disagree about a boundary.
+
+A PUT that has been started here is passed to aiohttp, together with its task, if it has an unusual
+outcome, if more bytes arrive, or if the server stops. It never runs twice.
 """
 
 from __future__ import annotations
@@ -11,14 +14,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.fast_path import Exchange, Sample, exchange_of
-from kvstore.frontends.http.replays import Replay, ReplayCache, is_replayable
+from kvstore.frontends.http.replays import Replay, ReplayCache, ReplayKey, Write, is_replayable
 from kvstore.frontends.http.request_head import HEAD_END, HeadParser, RequestHead
 from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGroup
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
@@ -37,6 +40,8 @@ class FastPath:
         self.parser = HeadParser()
         self.replays = ReplayCache()
         self.waits = SharedWaits()
+        self.writers: set[HttpConnection] = set()
+        """The connections that are running a write."""
         self.closed = False
         self.served = 0
         """The number of responses sent without aiohttp."""
@@ -54,7 +59,9 @@ class FastPath:
         replay = None
         if exchange.is_current and exchange.is_authorized and is_replayable(response):
             assert isinstance(response, web.Response)
-            replay = Replay(request, response, exchange.is_authorized, exchange.is_current)
+            replay = Replay(
+                request, response, exchange.is_authorized, exchange.is_current, exchange.write
+            )
             if not exchange.waited:
                 self.replays.put(exchange.key, replay)
         group, exchange.group = exchange.group, None
@@ -62,11 +69,13 @@ class FastPath:
             group.finish(replay)
 
     def close(self) -> None:
-        """Passes all parked and future requests to aiohttp."""
+        """Passes all parked, running and future requests to aiohttp."""
         self.closed = True
         _open.discard(self)
         self.replays.clear()
         self.waits.close()
+        for connection in list(self.writers):
+            connection.hand_over_write()
 
 
 _open: Final[WeakSet[FastPath]] = WeakSet()
@@ -80,14 +89,24 @@ def served_by_port() -> Counter[str]:
     return served
 
 
+class _RunningWrite(NamedTuple):
+    """A complete PUT request, and the task that processes its body."""
+
+    data: bytes
+    head: RequestHead
+    task: asyncio.Task[object]
+
+
 class HttpConnection(LimitedRequestHandler):
     """aiohttp's protocol for one connection, with the fast path in front of it."""
 
     __slots__ = (
         "_body_left",
+        "_client_address",
         "_fast",
         "_parked",
         "_partial_head",
+        "_running_write",
         "_scanning",
         "_secure",
         "_unanswered",
@@ -98,6 +117,7 @@ class HttpConnection(LimitedRequestHandler):
     def __init__(self, fast: FastPath, manager: web.Server, **options: Any) -> None:
         super().__init__(manager, **options)
         self._fast = fast
+        self._client_address = b""
         self._secure = False
         self._user: str | None = None
         self._scanning = True
@@ -107,6 +127,8 @@ class HttpConnection(LimitedRequestHandler):
         self._unanswered = 0
         """Requests whose head aiohttp has received and whose response it has not finished."""
         self._parked: ParkedQuery | None = None
+        self._running_write: _RunningWrite | None = None
+        """Set until the response has been sent, whether from here or by aiohttp."""
         self.exchange: Exchange | None = None
         """Belongs to the oldest unanswered request, until its response starts."""
 
@@ -116,6 +138,8 @@ class HttpConnection(LimitedRequestHandler):
         super().connection_made(transport)
         self._secure = transport.get_extra_info("sslcontext") is not None
         self._user = certificate_user(transport)
+        peer = transport.get_extra_info("peername")
+        self._client_address = str(peer[0]).encode() if isinstance(peer, tuple) else b""
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._scanning = False
@@ -130,6 +154,8 @@ class HttpConnection(LimitedRequestHandler):
             return
         if self._parked is not None:
             self.hand_over(self._parked, None)
+        if self._running_write is not None:
+            self.hand_over_write()
         start = 0
         for _ in range(limits.PIPELINED_MAX):
             if self._unanswered or self._body_left or self._partial_head:
@@ -141,7 +167,10 @@ class HttpConnection(LimitedRequestHandler):
             head = self._fast.parser.parse(request)
             if head is None:
                 break
-            if not head.key:
+            if head.key and head.body_bytes and end + head.body_bytes == len(data):
+                self._serve_write(data[start:], head)
+                return
+            if not head.key or head.body_bytes:
                 self._unanswered, self._body_left = 1, head.body_bytes
                 self._scan(data, end)
                 super().data_received(data[start:])
@@ -164,7 +193,7 @@ class HttpConnection(LimitedRequestHandler):
         return resp, reset
 
     def _process_keepalive(self) -> None:
-        if self._parked is not None:
+        if self._parked is not None or self._running_write is not None:
             self._restart_idle_timeout()
         super()._process_keepalive()
 
@@ -176,7 +205,7 @@ class HttpConnection(LimitedRequestHandler):
         if fast.sample is not None and (trace := fast.sample(head.trace_context)) is not None:
             self._forward(data, head).trace = trace
             return
-        key = (head.key, self._secure, self._user)
+        key = self._key(head)
         replay = fast.replays.find(key)
         if replay is not None and self._write(replay):
             return
@@ -190,6 +219,10 @@ class HttpConnection(LimitedRequestHandler):
         else:
             self._forward(data, head)
 
+    def _key(self, head: RequestHead) -> ReplayKey:
+        address = self._client_address if head.body_bytes else b""
+        return head.key + address, self._secure, self._user
+
     def _write(self, replay: Replay) -> bool:
         """Sends a response, unless the connection is closing or the client is not reading."""
         transport = self.transport
@@ -201,8 +234,8 @@ class HttpConnection(LimitedRequestHandler):
         return True
 
     def _forward(self, data: bytes, head: RequestHead) -> Exchange:
-        """Passes a GET request to aiohttp, whose handler starts in a later loop iteration."""
-        exchange = self.exchange = Exchange((head.key, self._secure, self._user))
+        """Passes a request to aiohttp, whose handler starts in a later loop iteration."""
+        exchange = self.exchange = Exchange(self._key(head))
         self._unanswered = 1
         super().data_received(data)
         return exchange
@@ -231,9 +264,54 @@ class HttpConnection(LimitedRequestHandler):
         if exchange is not None and (group := exchange.group) is not None:
             exchange.group = None
             group.carrier_lost()
+        if self._running_write is not None:
+            self._running_write.task.cancel()
+            self._forget_write()
 
     def _restart_idle_timeout(self) -> None:
         self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
+
+    # ---- writes --------------------------------------------------------------------------
+
+    def _serve_write(self, data: bytes, head: RequestHead) -> None:
+        """Starts or forwards a complete PUT request, while aiohttp has no unanswered request."""
+        fast = self._fast
+        if fast.sample is not None and (trace := fast.sample(head.trace_context)) is not None:
+            self._forward(data, head).trace = trace
+            return
+        replay = fast.replays.find(self._key(head))
+        if replay is None or replay.write is None:
+            self._forward(data, head)
+            return
+        run = self._run_write(replay, replay.write, data[-head.body_bytes :])
+        self._running_write = _RunningWrite(data, head, self._loop.create_task(run))
+        fast.writers.add(self)
+
+    async def _run_write(self, replay: Replay, write: Write, body: bytes) -> object:
+        try:
+            result = await write.run(body)
+            if result is write.usual_result and self._must_respond() and self._write(replay):
+                self._forget_write()
+            return result
+        finally:
+            if self._must_respond():
+                self.hand_over_write()
+
+    def _must_respond(self) -> bool:
+        """Returns whether the current task's request is neither answered nor with aiohttp."""
+        running = self._running_write
+        is_current = running is not None and running.task is asyncio.current_task()
+        return is_current and not self._unanswered
+
+    def hand_over_write(self) -> None:
+        """Passes the running write to aiohttp, unless aiohttp has it already."""
+        running = self._running_write
+        if running is not None and not self._unanswered:
+            self._forward(running.data, running.head).started = running.task
+
+    def _forget_write(self) -> None:
+        self._running_write = None
+        self._fast.writers.discard(self)
 
     # ---- parked queries ------------------------------------------------------------------
 
@@ -242,7 +320,7 @@ class HttpConnection(LimitedRequestHandler):
         if query is not self._parked:
             return
         if replay is None:
-            replay = self._fast.replays.find((query.head.key, self._secure, self._user))
+            replay = self._fast.replays.find(self._key(query.head))
         # The carrier's response was built after the query arrived, so it need not be current.
         if replay is not None and replay.is_authorized() and self._write(replay):
             self._unpark(query)

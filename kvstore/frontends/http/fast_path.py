@@ -7,21 +7,33 @@ for equivalent requests. It has no routes, rendering or authorization rules of i
 Requests are equivalent if they have the same target, the same headers (apart from trace and request
 IDs), the same use of TLS and the same certificate user. Host and origin checks depend on nothing
 else. Credentials are verified again for every request.
+
+A PUT handler can offer its response together with the function that processes the body. That
+function then runs for every equivalent request from the same address.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from kvstore.frontends.http.replays import Check, ReplayKey
+from kvstore.frontends.http.replays import Check, ReplayKey, Write
 from kvstore.frontends.http.shared_waits import WaitGroup
 
-__all__ = ("Exchange", "Sample", "SharedWait", "TracingMiddleware", "exchange_of", "offer")
+__all__ = (
+    "Exchange",
+    "Sample",
+    "SharedWait",
+    "TracingMiddleware",
+    "exchange_of",
+    "offer",
+    "offer_write",
+    "started_write",
+)
 
 Sample: TypeAlias = Callable[[Mapping[str, str]], object]
 """Takes a request's trace context. Returns a trace, or None if the request is not sampled."""
@@ -30,7 +42,17 @@ Sample: TypeAlias = Callable[[Mapping[str, str]], object]
 class Exchange:
     """A request in aiohttp whose response may be recorded. Handlers and middlewares fill it in."""
 
-    __slots__ = ("deadline", "group", "is_authorized", "is_current", "key", "trace", "waited")
+    __slots__ = (
+        "deadline",
+        "group",
+        "is_authorized",
+        "is_current",
+        "key",
+        "started",
+        "trace",
+        "waited",
+        "write",
+    )
 
     def __init__(self, key: ReplayKey) -> None:
         self.key = key
@@ -46,6 +68,10 @@ class Exchange:
         """When the wait ends, if the request has been parked before."""
         self.waited = False
         """Whether the handler has blocked. Its client will not repeat the request."""
+        self.write: Write | None = None
+        """Set by `offer_write`."""
+        self.started: Awaitable[object] | None = None
+        """The write that the fast path has already started for this request."""
 
 
 def exchange_of(request: web.BaseRequest) -> Exchange | None:
@@ -61,10 +87,30 @@ def offer(request: web.BaseRequest, is_current: Check) -> None:
     without waiting. It runs for every request, so it must be quick and must not raise. Do not offer
     a response that depends on the client's address or needs a read barrier.
 
+    The offer is ignored unless the request is an authenticated GET and the status is 200.
+    """
+    if (exchange := exchange_of(request)) is not None and request.method == "GET":
+        exchange.is_current = is_current
+
+
+def offer_write(request: web.BaseRequest, write: Write) -> None:
+    """Allows `write` to run in place of the handler for equivalent PUT requests.
+
+    It runs in a new task, which is canceled if the client disconnects. If it returns its usual
+    result, the response to `request` is sent again. Otherwise aiohttp gets the request, and the
+    handler must await `started_write` instead of writing a second time.
+
     The offer is ignored unless the request has been authenticated and the status is 200.
     """
-    if (exchange := exchange_of(request)) is not None:
-        exchange.is_current = is_current
+    exchange = exchange_of(request)
+    if exchange and request.method == "PUT" and "Content-Encoding" not in request.headers:
+        exchange.is_current, exchange.write = lambda: True, write
+
+
+def started_write(request: web.BaseRequest) -> Awaitable[Any] | None:
+    """Returns the outcome of `Write.run` if the fast path has called it for this request."""
+    exchange = exchange_of(request)
+    return exchange.started if exchange is not None else None
 
 
 class TracingMiddleware:

@@ -16,6 +16,7 @@ __all__ = (
     "REPLAY_BYTES_MAX",
     "REPLAY_OVERHEAD_BYTES",
     "SWEEP_S",
+    "WRITE_BODY_BYTES_MAX",
 )
 
 HEAD_BYTES_MAX: Final = 8000
@@ -25,6 +26,8 @@ HEADS_MAX: Final = 16_384
 """Parsed request heads kept per server. Each takes about 300 bytes, whatever its length."""
 PIPELINED_MAX: Final = 16
 """Responses written per read from a connection, so that one client cannot block the event loop."""
+WRITE_BODY_BYTES_MAX: Final = 16 * 1024
+"""Maximum body of a PUT. It is below all the sizes at which `bodies` applies a limit."""
 
 REPLAYS_BYTES_MAX: Final = 64 * 1024 * 1024
 """Total size of one server's recorded responses. Bodies are shared with the front end's cache."""

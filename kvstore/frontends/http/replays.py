@@ -5,23 +5,31 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
 
-__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "is_replayable")
+__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "Write", "is_replayable")
 
 Check: TypeAlias = Callable[[], bool]
 ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
 """The request's key, whether the connection uses TLS, and the user in its client certificate."""
 
 _NOT_REPLAYABLE: Final = ("Connection", "Set-Cookie", "Transfer-Encoding")
+
+
+class Write(NamedTuple):
+    """The part of a PUT handler that depends on the body."""
+
+    run: Callable[[bytes], Awaitable[object]]
+    usual_result: object
+    """The result of `run`, by identity, to which the recorded response belongs."""
 
 
 def is_replayable(response: web.StreamResponse) -> bool:
@@ -57,10 +65,15 @@ def _date_line(second: int) -> bytes:
 class Replay:
     """A recorded response, and the conditions under which it may be sent again."""
 
-    __slots__ = ("_body", "_head", "is_authorized", "is_current", "size", "used")
+    __slots__ = ("_body", "_head", "is_authorized", "is_current", "size", "used", "write")
 
     def __init__(
-        self, request: web.Request, response: web.Response, is_authorized: Check, is_current: Check
+        self,
+        request: web.Request,
+        response: web.Response,
+        is_authorized: Check,
+        is_current: Check,
+        write: Write | None,
     ) -> None:
         """`response` must satisfy `is_replayable`."""
         assert isinstance(response.body, bytes)
@@ -69,6 +82,8 @@ class Replay:
         self._body = response.body
         self.is_authorized = is_authorized
         self.is_current = is_current
+        self.write = write
+        """What must run before the response to a PUT is sent."""
         self.size = len(self._head) + len(self._body) + _checks_bytes(request)
         self.used = True
         """Whether it has been used since the last sweep."""

@@ -50,7 +50,8 @@ class RequestHead:
     def __init__(self, body_bytes: int) -> None:
         self.body_bytes = body_bytes
         self.key = b""
-        """Equal for equivalent requests. Empty unless this is a GET without a body."""
+        """Equal for equivalent requests. Empty unless this is a GET without a body, or a PUT
+        with a small one. The body is not part of the key."""
         self.may_block = False
         """Whether the request looks like a blocking query."""
         self.trace_context = _NO_CONTEXT
@@ -96,7 +97,9 @@ class HeadParser:
         if body_bytes is None:
             return None
         head = RequestHead(body_bytes)
-        if line[1] != b"GET" or body_bytes:
+        if line[1] == b"PUT" and 0 < body_bytes <= limits.WRITE_BODY_BYTES_MAX:
+            headers = [each for each in headers if each[0] != b"content-length"]
+        elif line[1] != b"GET" or body_bytes:
             return head
         head.may_block = _BLOCKING.search(line[0]) is not None
         relevant = [b"%b:%b\n" % each for each in headers if each[0] not in _PER_REQUEST]

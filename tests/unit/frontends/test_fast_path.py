@@ -20,7 +20,7 @@ from kvstore.frontends.http.connection import HttpConnection, aiohttp_mismatches
 from kvstore.server.tracing.http_requests import tracing_middleware
 from kvstore.server.tracing.requests import Sampler
 from tests.fuzz.sockets import FakeSocket, settle
-from tests.support.fast_path import Site, get, responses_in, serving_site
+from tests.support.fast_path import Site, get, put, responses_in, serving_site
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
@@ -41,6 +41,8 @@ USUAL = (
     VALUE[:-2] + AS_BODY,
     PUT + AS_BODY,
     PUT.replace(b"echo", b"ignore") + AS_BODY,
+    *(put(body) for body in (b"a", b"bb", b"fail", b"unusual", VALUE)),
+    put(b"a", "Token: bad"),
 )
 UNUSUAL = (
     PUT + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(VALUE), VALUE),
@@ -69,11 +71,14 @@ async def check_sequences(seeds: range) -> None:
             if rng.random() < 0.3:
                 site.change()
             sock = site.connect()
+            site.writes.clear()
             for start, end in pairwise(sorted({0, *cuts, len(data)})):
                 sock.feed(data[start:end])
                 await settle(rng.choice((0, 1, 2, 3, 12, 12, 12)))
             await site.idle(sock)
+            writes, site.writes = site.writes, []
             assert responses_in(sock.written) == await site.talk(requests, plain=True), seed
+            assert writes == site.writes, seed
             assert sock.closed == (requests[-1] != VALUE), seed
         assert site.fast.served > len(seeds)
 
@@ -107,6 +112,56 @@ async def test_replay_conditions() -> None:
         assert await handled(VALUE, VALUE) == 1
         site.tokens.clear()
         assert (await site.talk([VALUE]))[0][0] == b"403"
+
+
+@on_loop
+async def test_write_conditions() -> None:
+    async with serving_site() as site:
+
+        async def handled(*chunks: bytes) -> int:
+            before = site.handled
+            site.writes.clear()
+            assert len(await site.talk(chunks)) == b"".join(chunks).count(b"HTTP/1.1")
+            return site.handled - before
+
+        assert await handled(put(b"a"), put(b"bb"), put(b"c", "X-Request-Id: 7")) == 1
+        assert site.writes == [b"a", b"bb", b"c"]
+        assert await handled(put(b"fail"), put(b"unusual"), put(b"a")) == 2
+        assert site.writes == [b"fail", b"unusual", b"a"]
+        assert await handled(put(b"a")[:-1], b"a") == 1
+        assert await handled(put(b"a" * (limits.WRITE_BODY_BYTES_MAX + 1))) == 1
+        assert await handled(*[put(b"a", "Content-Encoding: gzip")] * 2) == 2
+        assert await handled(*[put(b"a").replace(b"/write", b"/value")] * 2) == 2
+
+        before = site.handled
+        await site.idle(site.connect(put(b"a"), address="127.0.0.2"))
+        assert site.handled == before + 1
+
+        site.tokens.clear()
+        assert (await handled(put(b"a")), site.writes) == (1, [])
+        assert not site.fast.writers
+
+
+@on_loop
+async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_client() -> None:
+    async with serving_site() as site:
+        await site.talk([put(b"a")])
+        lost, pipelined, stopped = (site.connect(put(b"wait")) for _ in range(3))
+        await until(lambda: site.waiting == 3)
+        lost.lose()
+        await until(lambda: site.waiting == 2)
+        pipelined.feed(put(b"unusual"))
+        await site.idle(pipelined)
+        assert (site.writes, site.handled) == ([b"a", *[b"wait"] * 3], 2)
+        site.change()
+        await until(lambda: len(bodies(pipelined)) == 2)
+        assert bodies(pipelined) == [b"stored", b"unusual"]
+
+        stopped.feed(put(b"wait"))
+        await until(lambda: site.waiting == 1)
+        await site.server.stop()
+        assert (bodies(stopped), bodies(lost)) == ([b"stored"] * 2, [])
+        assert (len(site.writes), site.fast.writers) == (6, set())
 
 
 @on_loop
@@ -276,6 +331,8 @@ async def test_sampled_requests_are_traced() -> None:
     async with serving_site(tracing_middleware(Sampler(0, sink))) as site:
         await site.talk([VALUE, *(get("/value", f"traceparent: {parent}{n}") for n in (0, 1, 0))])
         assert (sink, site.fast.served) == ([parent + "1"], 2)
+        await site.talk([put(b"a", f"traceparent: {parent}{n}") for n in (0, 1, 0)])
+        assert (sink, site.fast.served) == ([parent + "1"] * 2, 3)
 
 
 @on_loop
@@ -289,3 +346,11 @@ async def test_audited_requests_are_recorded_every_time() -> None:
     async with serving_site(audit_middleware(log, Mock()), mark) as site:
         await site.talk([VALUE, get("/value?audited"), get("/value", "Token: bad")] * 2)
         assert (log.record.call_count, site.fast.served) == (4, 1)
+
+
+@on_loop
+async def test_audited_writes_are_recorded_every_time() -> None:
+    log = Mock()
+    async with serving_site(audit_middleware(log, Mock())) as site:
+        await site.talk([put(b"a")] * 3)
+        assert (log.record.call_count, site.fast.served) == (3, 0)

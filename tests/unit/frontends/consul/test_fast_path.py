@@ -1,4 +1,4 @@
-"""Tests Consul's lookups on the HTTP fast path. `Connection: close` gets aiohttp's response."""
+"""Tests Consul's API on the HTTP fast path. `Connection: close` gets aiohttp's response."""
 
 from __future__ import annotations
 
@@ -27,8 +27,10 @@ def fast_path(api: ConsulClient) -> FastPath:
     return next(iter(api.opened.servers.values())).fast_path
 
 
-async def fetch(api: ConsulClient, path: str) -> tuple[int, dict[str, Any], bytes]:
-    response = await api.request("GET", path)
+async def fetch(
+    api: ConsulClient, path: str, method: str = "GET", body: Any = None
+) -> tuple[int, dict[str, Any], bytes]:
+    response = await api.request(method, path, body)
     assert "Date" in response.headers
     headers = {k: v for k, v in response.headers.items() if k not in ("Date", "Connection")}
     return response.status, headers, response.body
@@ -68,6 +70,41 @@ async def test_responses_equal_those_of_aiohttp_under_random_changes(tmp_path: P
                     assert found == [await fetch(client("", Connection="close"), path)] * 2
         assert found[0][0] == 403
         assert fast_path(api).served > 80
+
+
+@on_loop
+async def test_registrations_get_the_responses_of_aiohttp(tmp_path: Path) -> None:
+    def service(name: str, port: Any = 80) -> dict[str, Any]:
+        return {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": name, "Port": port}}
+
+    async def statuses(client: ConsulClient, path: str, *bodies: Any) -> list[int]:
+        found = [await fetch(client, path, "PUT", body) for body in bodies]
+        plain = client("", Connection="close")
+        assert found == [await fetch(plain, path, "PUT", body) for body in bodies]
+        return [status for status, _, _ in found]
+
+    async with serving(tmp_path) as api:
+        path, fast = "catalog/register", fast_path(api)
+        invalid = (b"{", b"[]", service("web", "80"), {**service("web"), "Datacenter": "other"})
+        found = await statuses(api, path, service("web"), *invalid, service("pay"))
+        assert (found, fast.served) == ([200, 400, 400, 400, 500, 200], 1)
+        sidecar = {"Name": "b", "Connect": {"SidecarService": {}}}
+        found = await statuses(api, "agent/service/register", {"Name": "a"}, sidecar, {"Name": "c"})
+        assert (found, fast.served) == ([200] * 3, 2)
+
+        users = Users(api.opened)
+        await users.add("al", b"/kvstore/services/default/pay/")
+        await users.enable()
+        root = api("", **{"X-Consul-Token": await users.token("root")})
+        al = api("", **{"X-Consul-Token": await users.token("al")})
+        assert await statuses(api, path, service("pay", 1)) == [403]
+        assert await statuses(root, path, service("web", 2), service("web", 3)) == [200, 200]
+        bodies = service("pay", 4), service("web", 5), service("pay", 6)
+        assert (await statuses(al, path, *bodies), fast.served) == ([200, 403, 200], 4)
+        await users("UserRevokeRole", name="al", role="al")
+        assert await statuses(al, path, service("pay", 7)) == [403]
+        on_node = (await root.get("catalog/node/n"))["Services"]
+        assert {name: each["Port"] for name, each in on_node.items()} == {"pay": 6, "web": 3}
 
 
 @on_loop

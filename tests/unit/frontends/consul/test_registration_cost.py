@@ -29,7 +29,8 @@ def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> li
 
     async def counted() -> None:
         # Background tasks of a new leader also read.
-        if "RequestHandler" in str(asyncio.current_task()):
+        task = str(asyncio.current_task())
+        if "RequestHandler" in task or "HttpConnection" in task:
             rounds.append(None)
         await linearize()
 
