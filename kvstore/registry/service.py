@@ -228,7 +228,9 @@ class RegistryService:
         self.catalog.expect(value, after)
         try:
             if entry is not None and entry.lease and not after.lease:
-                revision = await self._writer.submit_recreate(item)
+                # This would also recreate an instance that has been removed, with its override.
+                is_current = await self._writer.is_current(entry)
+                revision = await self._writer.submit_recreate(item) if is_current else 0
             else:
                 revision = await self._writer.submit_one(item)
         finally:

@@ -193,7 +193,7 @@ class CatalogEndpoints:
                 body.get("TaggedAddresses") or None,
                 external=True,
             )
-            await self._registrar.register_node(node)
+            await self._registrar.register_node(node, term)
         elif service is not None and node.address != address:
             requested = instance_of(service, name, node.address)
         # A service is written together with its checks and after those of its node. Otherwise an
