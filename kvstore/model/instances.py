@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from kvstore.base import fast_json
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.addresses import is_host
@@ -320,7 +321,7 @@ def decode(value: bytes, name: InstanceName) -> Instance:
             f"value is too large: {len(value)} bytes (limit {limits.VALUE_BYTES_MAX})"
         )
     try:
-        raw = json.loads(value)
+        raw = fast_json.loads(value)
     except (ValueError, RecursionError) as error:
         raise ValidationError(f"value is not JSON: {error}") from error
     if not isinstance(raw, dict):

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
+from kvstore.base import fast_json
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.frontends.consul import limits
 from kvstore.frontends.http.api_base import ApiError
@@ -184,7 +185,7 @@ def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:
     if not body.strip():
         raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
     try:
-        return json.loads(body)
+        return fast_json.loads(body)
     except (ValueError, RecursionError) as error:
         raise ApiError(
             HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"

@@ -1,0 +1,45 @@
+"""Compares `fast_json.loads` with the standard library."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable
+
+import pytest
+
+from kvstore.base.fast_json import loads
+
+DOCUMENTS = (
+    b'{"b":1,"a":[true,false,null],"b":{"":"x"}}\r\n',
+    b"[0,-0,-0.0,0.1,1E5,1e400,5e-324,2.2250738585072011e-308,NaN,Infinity,-Infinity]",
+    b"[9223372036854775808,-123456789012345678901234567890,123456789012345678901.5]",
+    '["é😀\x7f","\\u00e9\\ud83d\\ude00\\u0000\\/\\b\\f\\n\\r\\t\\"\\\\"]'.encode(),
+    b'["\\ud800","\\udc00\\ud800","\xed\xa0\x80"]',
+    *('{"a":"é"}'.encode(each) for each in ("utf-8-sig", "utf-16", "utf-16-le", "utf-32-be")),
+    b"",
+)
+LARGE = (b"[" * 300 + b"]" * 300, b"[" * 200_000, b"1" * 4300, b"-" + b"1" * 4300, b"1" * 4301)
+
+
+def outcome(parse: Callable[[bytes], object], data: bytes) -> str:
+    """Distinguishes types, signs of zero and key order, unlike `==`."""
+    try:
+        return repr(parse(data))
+    except (ValueError, RecursionError) as error:
+        return repr(error)
+
+
+@pytest.mark.parametrize("count", [3000, pytest.param(500_000, marks=pytest.mark.slow)])
+def test_results_and_errors_are_those_of_the_standard_library(count: int) -> None:
+    for data in (*DOCUMENTS, *LARGE):
+        assert outcome(loads, data) == outcome(json.loads, data), data[:80]
+    rng = random.Random(1)
+    for _ in range(count):
+        mutated = bytearray(rng.choice(DOCUMENTS))
+        for _ in range(rng.randint(1, 2)):
+            start = rng.randint(0, len(mutated))
+            inserted = rng.choices(b'0123456789eE+-.,:"\\u[]{} \t\n\f\0\xff', k=rng.randint(0, 2))
+            mutated[start : start + rng.randint(0, 2)] = inserted
+        data = bytes(mutated)
+        assert outcome(loads, data) == outcome(json.loads, data), data
