@@ -111,7 +111,7 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
         *(nodes.start(name, cluster, **more) for name, more in zip("abc", settings, strict=True))
     )
     try:
-        granted = {}
+        assert [each.machine.config.min_lease_ttl_s for each in members] == [1, 2, 9]
         for leading in members:
             await nodes.have_lead(leading)
             await until(
@@ -119,19 +119,14 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
             )
             for asked in members:
                 lease = await grant(asked, 1)
-                granted[lease] = asked
+                # Check now, because the lease may expire before the end of the test.
+                await asyncio.gather(*(each.linearize() for each in members))
+                ttls = {each.machine.leases[lease].ttl_s for each in members}
+                assert ttls == {asked.machine.config.min_lease_ttl_s}
                 await put(asked, b"leased", lease=lease)
                 # This replaces the previous lease.
                 item = BatchItem(b"b", -1, BatchAction.PUT_NEW_LEASE, b"v", lease + 1, 1, "why")
                 await asked.submit_batch([item])
-        shortest = [each.machine.config.min_lease_ttl_s for each in members]
-        assert shortest == [1, 2, 9]
-        for each in members:
-            await each.linearize()
-            ttls = {lease: each.machine.leases[lease].ttl_s for lease in granted}
-            assert ttls == {
-                lease: asked.machine.config.min_lease_ttl_s for lease, asked in granted.items()
-            }
 
         async def hashes_match() -> bool:
             return len({await each.hash() for each in members}) == 1
