@@ -108,7 +108,8 @@ class GrantClient:
     async def _send(self, request: list[Any]) -> tuple[float, Any]:
         """Sends a grant request. Returns the time at which it was sent and the response."""
         started_at = self._node.clock()
-        if result := await self._try(request):
+        lost_at = self._lost_at if self._lost_in == self._node.term else started_at
+        if result := await self._try(request, max(started_at + GRANT_WAIT_S, lost_at + ELECTION_S)):
             return result
         if self._lost_in != self._node.term:
             self._lost_in, self._lost_at = self._node.term, started_at
@@ -129,13 +130,14 @@ class GrantClient:
         node, elected_at = self._node, self._lost_at + ELECTION_S
         while True:
             timeout_s = GRANT_WAIT_S if node.leader_id else LEADERLESS_S
-            if node.clock() >= max(started_at + timeout_s, elected_at):
+            deadline = max(started_at + timeout_s, elected_at)
+            if node.clock() >= deadline:
                 raise NO_LEADER
             await asyncio.sleep(RETRY_DELAY_S)
-            if result := await self._try(request):
+            if result := await self._try(request, deadline):
                 return result
 
-    async def _try(self, request: list[Any]) -> tuple[float, Any] | None:
+    async def _try(self, request: list[Any], deadline: float) -> tuple[float, Any] | None:
         """Sends the request to the leader once. Returns None if there is no leader or it does not
         respond."""
         now, leader = self._node.clock(), self._node.leader_id
@@ -143,7 +145,7 @@ class GrantClient:
             return None
         self.request_count += 1
         try:
-            response = await self._call_leader(leader, request)
+            response = await self._call_leader(leader, request, deadline)
         except EtcdError as error:
             detach(error)
             if error.code != Code.UNAVAILABLE and error != NOT_PRIMARY_LESSOR:
@@ -154,17 +156,19 @@ class GrantClient:
         self._lost_in = -1
         return now, response
 
-    async def _call_leader(self, leader: int, request: list[Any]) -> Any:
-        """Returns the leader's response, or raises on timeout.
+    async def _call_leader(self, leader: int, request: list[Any], deadline: float) -> Any:
+        """Returns the leader's response. Raises TIMEOUT after a leader change or the deadline.
 
-        A grant that comes in late is returned. Otherwise a slow disk would consume quota for
-        requests that were never admitted.
+        A leader with a slow disk has already reserved the grant, so a repeated request would
+        consume the quota again. For the same reason, a grant that comes in late is returned.
         """
-        task = self._spawn(self._node.calls.call(leader, METHOD, request, LATE_GRANT_S))
-        if (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
-            return task.result()
-        task.add_done_callback(partial(self._return_late_grant, request[0]))
-        raise TIMEOUT
+        node = self._node
+        task = self._spawn(node.calls.call(leader, METHOD, request, LATE_GRANT_S))
+        while not (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
+            if node.leader_id != leader or node.clock() >= deadline:
+                task.add_done_callback(partial(self._return_late_grant, request[0]))
+                raise TIMEOUT
+        return task.result()
 
     def _return_late_grant(self, needs: list[Any], task: asyncio.Future[Any]) -> None:
         if task.cancelled() or task.exception() is not None:

@@ -37,7 +37,7 @@ LEADERLESS_S: Final = 0.1
 ELECTION_S: Final = 2.5
 """Maximum wait after the leader was lost, which is normally enough for an election."""
 GRANT_TIMEOUT_S: Final = 0.3
-"""Timeout of one grant request to the leader."""
+"""Time after which a grant request is repeated if the leader has changed."""
 LATE_GRANT_S: Final = 5.0
 """A grant received after the timeout but within this time is returned to the leader."""
 RETRY_DELAY_S: Final = 0.01

@@ -259,12 +259,23 @@ async def test_leader_failover_and_loss_of_quorum(
 
 
 @on_loop
+async def test_slow_grant_is_counted_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request that was repeated while the leader's disk was slow consumed the whole quota."""
+    monkeypatch.setattr(grant_client, "ELECTION_S", 30.0)
+    async with quota_cluster(tmp_path) as cluster:
+        key = await cluster.key("alice", per_day=3)
+        await delay_grants(cluster, 2.5 * grant_client.GRANT_TIMEOUT_S)
+        first = await cluster.check("a", key)
+        assert (first.status, first.headers["ratelimit-remaining"]) == (200, "2")
+
+
+@on_loop
 async def test_late_grant_is_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grant_client, "ELECTION_S", 0.4)
     async with quota_cluster(tmp_path) as cluster:
         key = await cluster.key("alice", per_day=3)
         grant_server = (await cluster.services["a"].components()).grant_server
-        answer = await delay_grants(cluster, 0.5)
+        answer = await delay_grants(cluster, 1.5)
         with pytest.raises(EtcdError, match="no leader"):
             await cluster.check("a", key)
         grant_server.handle = answer  # type: ignore[method-assign]
