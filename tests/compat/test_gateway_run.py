@@ -134,35 +134,20 @@ def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
         try:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
 
-            remaining: list[int] = []
-
-            def call() -> None:
+            def call() -> tuple[int, int]:
                 response = http_request(
                     ("127.0.0.1", port), headers={"host": HOST, "x-api-key": key}
                 )
-                assert response.status == 200
-                remaining.append(int(response.headers["ratelimit-remaining"]))
+                return response.status, int(response.headers.get("ratelimit-remaining", -1))
 
-            def expect_overcount(most: int) -> None:
-                # If the leader's disk is slow, a member requests a grant again and returns the
-                # late one. That response reports too few remaining requests, but the next does not.
-                for _ in range(5):
-                    call()
-                    overcount = 90 - len(remaining) - remaining[-1]
-                    if overcount <= most:
-                        break
-                assert 0 <= overcount <= most, remaining
-
-            for _ in range(3):
-                expect_overcount(0)
+            assert [call() for _ in range(3)] == [(200, 89), (200, 88), (200, 87)]
             with ThreadPoolExecutor(8) as callers:
                 calls = [callers.submit(call) for _ in range(8)]
                 leader_of(cluster).kill()
                 calls += [callers.submit(call) for _ in range(32)]
-                for each in calls:
-                    each.result()
+                assert {each.result()[0] for each in calls} == {200}
             # A grant request that was in flight when the leader died may have been counted.
-            expect_overcount(8)
+            assert 87 - 40 - 8 <= call()[1] + 1 <= 87 - 40
             assert agent.stop() == 0
         finally:
             agent.close()
