@@ -294,7 +294,8 @@ class ServiceReader:
         service = self._catalog.service(query.service)
         if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
             body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query, test))))
-            self._cache.put(query, body, size, depends_on)
+            if service is not None:  # lookups of arbitrary names must not fill the cache
+                self._cache.put(query, body, size, depends_on)
             return body
 
         async def build() -> tuple[SharedBody, int]:

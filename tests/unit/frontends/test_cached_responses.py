@@ -377,6 +377,14 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
 
 
 @on_loop
+async def test_lookups_of_unknown_services_are_not_cached(tmp_path: Path) -> None:
+    async with serving(tmp_path) as member:
+        for path in ("/v1/health/service", "/v1/catalog/service", "/api/v1/find"):
+            await member.read(f"{path}/unknown")
+        assert member.catalog.responses.size == 0
+
+
+@on_loop
 async def test_cache_size_includes_the_requested_tags(tmp_path: Path) -> None:
     tags = [f"t{number}" for number in range(500)]
     async with serving(tmp_path) as member:

@@ -131,6 +131,7 @@ async def test_blocking_queries_get_one_shared_response(tmp_path: Path) -> None:
 async def test_the_size_of_a_recorded_response_includes_its_parameters(tmp_path: Path) -> None:
     tags = "&".join(f"tag={n}" for n in range(500))
     async with serving(tmp_path) as api:
+        await api.register("web", ID="first")
         await api.get("health/service/web")
         replays = fast_path(api).replays
         tracemalloc.start()
