@@ -73,8 +73,8 @@ def make_leader(server: Server, client: Client) -> None:
     until(is_leader, f"{server.name} leads", 60)
 
 
-def restart(cluster: Cluster, client: Client, number: int) -> None:
-    """Restarts a follower or a leader, gracefully or with SIGKILL."""
+def restart(cluster: Cluster, client: Client, number: int) -> str:
+    """Restarts a follower or a leader, gracefully or with SIGKILL. Returns its name."""
     server = cluster.servers[1 + number % 2]
     if number % 2:
         make_leader(server, client)
@@ -84,9 +84,12 @@ def restart(cluster: Cluster, client: Client, number: int) -> None:
         server.kill()
     server.start()
     make_leader(cluster.servers[0], client)
+    return server.name
 
 
-def run(cluster: Cluster, client: Client, load: Load, panels: dict) -> None:
+def run(cluster: Cluster, client: Client, load: Load, panels: dict) -> dict[str, list[float]]:
+    """Adds samples to `panels`. Returns the minutes at which each member restarted."""
+    restarts = defaultdict(list)
     started = time.monotonic()
     for sample in range(1, SAMPLES + 1):
         time.sleep(max(0, started + 60 * MINUTES * sample / SAMPLES - time.monotonic()))
@@ -101,7 +104,8 @@ def run(cluster: Cluster, client: Client, load: Load, panels: dict) -> None:
                 panels[LATENCY][name].append((minute, latencies[int(0.99 * len(latencies))]))
         number, offset = divmod(sample, SAMPLES // RESTARTS)
         if offset == SAMPLES // RESTARTS // 2:
-            restart(cluster, client, number)
+            restarts[restart(cluster, client, number)].append(minute)
+    return restarts
 
 
 def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
@@ -123,7 +127,7 @@ def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
         make_leader(cluster.servers[0], client)
         try:
             with Load(client, members) as load:
-                run(cluster, client, load, panels)
+                restarts = run(cluster, client, load, panels)
         finally:
             (output / "soak.svg").write_text(plot(panels))
             (output / "samples.txt").write_text(repr({k: dict(v) for k, v in panels.items()}))
@@ -131,8 +135,9 @@ def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
     trends = []
     for title, lines in panels.items():
         for name, series in lines.items():
-            print(f"{title}, {name}:", *(f"{each:.1f}" for each in levels(series)))
-            if grows(series, TOLERANCES[title]):
+            resets = restarts[name] if title == MEMORY else ()
+            print(f"{title}, {name}:", *(f"{each:.1f}" for each in levels(series, resets)))
+            if grows(series, TOLERANCES[title], resets):
                 trends.append(f"{title}, {name}")
     print(f"completed: {dict(load.completed)}\nfailed: {dict(load.failed)}\nplots: {output}")
     counts.record("soak", requests=load.completed.total(), restarts=RESTARTS)

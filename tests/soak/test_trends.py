@@ -23,6 +23,26 @@ def test_only_continued_growth_is_a_trend(value_at, is_trend):
     assert grows(series, Tolerance(4, 0.03)) is is_trend
 
 
+@pytest.mark.parametrize(
+    ("value_at", "is_trend"),
+    [
+        pytest.param(lambda t, age: 100 + min(2 * age, 30) + t / 8, True, id="slow leak"),
+        pytest.param(lambda t, age: 100 + min(2 * age, 30), False, id="caches that refill"),
+        pytest.param(
+            lambda t, age: 100 + min(age * (3 if t > 60 else 1.5), 15),
+            False,
+            id="caches that refill sooner",
+        ),
+    ],
+)
+def test_restarted_member_is_compared_at_equal_ages(value_at, is_trend):
+    restarts = [16.875, 39.375, 61.875, 84.375]
+    minutes = [90 * sample / 240 for sample in range(1, 241)]
+    ages = [t - max(start for start in (0, *restarts) if start < t) for t in minutes]
+    series = [(t, value_at(t, age)) for t, age in zip(minutes, ages, strict=True)]
+    assert grows(series, Tolerance(3, 0.03), restarts) is is_trend
+
+
 def test_plot_has_one_line_per_source():
     image = ElementTree.fromstring(plot({"a < b": {"n1": [(0, 0), (1, 5)], "n2": [(0, 0)]}}))
     assert len(image.findall("{*}polyline")) == 2

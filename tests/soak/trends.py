@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from statistics import quantiles
 from typing import NamedTuple
 from xml.sax.saxutils import escape
@@ -21,17 +22,29 @@ class Tolerance(NamedTuple):
     relative: float
 
 
-def levels(series: Series) -> tuple[float, ...]:
-    """Returns the lower quartile of each quarter but the first, in which caches fill up."""
-    size = len(series) / 4
-    quarters = (series[round(size * n) : round(size * (n + 1))] for n in (1, 2, 3))
-    return tuple(quantiles(value for _, value in each)[0] for each in quarters)
+def levels(series: Series, restarts: Sequence[float] = ()) -> tuple[float, ...]:
+    """Returns the lower quartiles of three equally spaced periods.
+
+    These are the last three quarters, because caches fill up in the first. For a process that
+    restarted at the minutes in `restarts`, they are the second halves of its last three complete
+    lifetimes, so that all samples are taken at the same ages and after the steep initial growth.
+    """
+    if restarts:
+        lifetimes = [
+            [sample for sample in series if start < sample[0] <= end]
+            for start, end in pairwise(restarts[-4:])
+        ]
+        periods = [each[len(each) // 2 :] for each in lifetimes]
+    else:
+        size = len(series) / 4
+        periods = [series[round(size * n) : round(size * (n + 1))] for n in (1, 2, 3)]
+    return tuple(quantiles(value for _, value in each)[0] for each in periods)
 
 
-def grows(series: Series, tolerance: Tolerance) -> bool:
+def grows(series: Series, tolerance: Tolerance, restarts: Sequence[float] = ()) -> bool:
     """Returns whether the series grows and has not leveled off. Lower quartiles ignore the spikes
     of restarts and the sawtooth of the WAL."""
-    first, middle, last = levels(series)
+    first, middle, last = levels(series, restarts)
     allowed = max(tolerance.absolute, tolerance.relative * first)
     return last - first > allowed and last - middle > allowed / 4
 
