@@ -243,6 +243,7 @@ class Subscription:
 
     def close(self) -> None:
         """Unsubscribes. Idempotent."""
+        self.callback = lambda _deltas: None  # breaks the reference cycle with the subscriber
         if self in self._subscriptions:
             del self._subscriptions[self]
             if not self._subscriptions:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore.errors import EtcdError
@@ -103,29 +104,36 @@ class Heartbeats:
     def _renew(self, leases: list[int], done: HeartbeatCallback, permitted: bool) -> None:
         """Renews leases in sequential chunks, skipping those that do not belong to instances."""
         ours = [lease for lease in leases if self._catalog.on_lease(lease) is not None]
-        renewed: list[int] = []
+        self._renew_rest(leases, ours, [], done, permitted)
 
-        def renew_next() -> None:
-            chunk = ours[len(renewed) : len(renewed) + HEARTBEAT_CHUNK]
-            if not chunk:
-                done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
-            elif len(ours) == 1:
-                # Use the single keep-alive path, which a follower batches per event loop iteration.
-                self._node.lease_keep_alive(chunk[0], on_one_renewed, permitted)
-            else:
-                self._node.renew_leases(chunk, on_renewed, permitted)
+    def _renew_rest(
+        self,
+        leases: list[int],
+        ours: list[int],
+        renewed: list[int],
+        done: HeartbeatCallback,
+        permitted: bool,
+    ) -> None:
+        """Renews the next chunk of `ours`. `renewed` has the TTLs of the earlier chunks.
 
-        def on_one_renewed(ttl: int | None, error: EtcdError | None) -> None:
-            on_renewed(None if error is not None else [ttl or 0], error)
+        This is a method because a recursive closure would be a reference cycle.
+        """
 
         def on_renewed(ttls: list[int] | None, error: EtcdError | None) -> None:
             if error is not None:
                 done(None, not_written(error))
             elif ttls is not None:
                 renewed.extend(ttls)
-                renew_next()
+                self._renew_rest(leases, ours, renewed, done, permitted)
 
-        renew_next()
+        chunk = ours[len(renewed) : len(renewed) + HEARTBEAT_CHUNK]
+        if not chunk:
+            done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
+        elif len(ours) == 1:
+            # Use the single keep-alive path, which a follower batches per event loop iteration.
+            self._node.lease_keep_alive(chunk[0], partial(_as_list, on_renewed), permitted)
+        else:
+            self._node.renew_leases(chunk, on_renewed, permitted)
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
         """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""
@@ -139,3 +147,8 @@ class Heartbeats:
         """Cancels the heartbeats that are waiting for the catalog."""
         for task in list(self._catching_up):
             task.cancel()
+
+
+def _as_list(done: HeartbeatCallback, ttl: int | None, error: EtcdError | None) -> None:
+    """Reports the result of a single keep-alive as a list of TTLs."""
+    done(None if error is not None else [ttl or 0], error)

@@ -84,7 +84,8 @@ STOP_LIMIT_S = 20.0
 READY_POLL_S = readiness.POLL_S
 GC_THRESHOLDS = (50_000, 20, 100)
 """Makes garbage collection less frequent than Python's default. Reference counting frees nearly all
-objects, and long-lived ones are frozen after startup."""
+objects, and long-lived ones are frozen after startup. The oldest generation is almost never
+collected, so connections and streams must break their reference cycles when they close."""
 
 MakeNode = Callable[[NodeConfig, Metrics], Node]
 

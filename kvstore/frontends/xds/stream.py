@@ -372,6 +372,9 @@ class XdsStream:
         items = (*self._items.values(), *self._previous.values())
         results = [each.result for each in items if each.reference.type is ResourceType.ENDPOINTS]
         self._release([*self._items])
+        # The session's callbacks form reference cycles with this stream.
+        kind = SotwSession if self._sotw else DeltaSession
+        self.session = kind(lambda _reference: None, lambda: (), lambda _dropped: None)
         self._member.disconnected(self, results)
 
     # ---- status --------------------------------------------------------------------------------

@@ -211,9 +211,9 @@ class ClientSocket(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._transport = None
-        if self._connection is not None:
-            self._connection.finished = True
-            self._connection.lost()
+        connection, self._connection = self._connection, None  # breaks a reference cycle
+        if connection is not None:
+            connection.close()
 
     def pause_writing(self) -> None:
         if self._connection is not None and self._transport is not None:

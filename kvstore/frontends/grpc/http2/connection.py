@@ -208,6 +208,12 @@ class Connection(Output):
         for stream in streams.values():
             stream.lost()
 
+    def close(self) -> None:
+        """Releases the connection after its socket has closed."""
+        self.finished = True
+        self._handlers = {}  # bound methods, which form reference cycles
+        self.lost()
+
     def drain(self) -> None:
         """Starts a graceful shutdown: rejects new streams and lets open ones continue."""
         if not self.draining and not self.finished:

@@ -202,7 +202,7 @@ class _SingleRequest(Call, ABC):
             self._bucket = None
         if self._inbox is not None:
             self._inbox.close()
-        task = self._task
+        task, self._task = self._task, None  # a canceled task's traceback refers to this call
         if task is not None and not task.done() and task is not asyncio.current_task():
             task.cancel()
 

@@ -1,0 +1,77 @@
+"""Connections and requests are freed by reference counting, without the garbage collector.
+
+A member almost never collects its oldest generation (see `GC_THRESHOLDS`), so a long-lived
+connection that ends in a reference cycle would stay in memory indefinitely.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import select
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+from types import FunctionType
+
+from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
+from kvstore.client import Client
+from kvstore.client.registry import Instance
+from kvstore.model.names import InstanceName
+from tests.support.time_limits import within_s
+from tests.unit.server.in_process import Log, run
+from tests.unit.server.test_daemon import address, log  # noqa: F401
+
+MEMBER_PACKAGES = ("kvstore.frontends", "kvstore.mesh", "kvstore.registry", "kvstore.store", "raft")
+
+
+def use_and_disconnect(endpoint: str, keep: list[object]) -> None:
+    """Makes unary, server-streaming and bidirectional calls, and closes their connections.
+
+    The proxies' connections are added to `keep`, because they use the member's header decoder.
+    """
+    instance = Instance(service="web", id="i", address="10.0.0.1", ports={"main": PORT}, ttl_s=600)
+    with Client(endpoint) as client, client.watch("key") as watch:
+        client.put("key", "", lease=client.lease_grant(600).id)
+        assert watch.get(timeout=within_s(10)).events
+        with client.registry.watch("web", subscriber="subscriber"):
+            client.registry.register_instance(instance)
+            client.registry.heartbeat(instances=[InstanceName("default", "web", "i")])
+    for kind in (Proxy, ProxylessClient):
+        proxy = kind(1, "web", ["web"])
+        with closing(proxy.connect(int(endpoint.rpartition(":")[2]))) as connection:
+            keep.append(connection)
+            while proxy.missing:
+                assert select.select([connection], [], [], within_s(10))[0], proxy.missing
+                connection.receive()
+                proxy.process_responses()
+
+
+def young_garbage() -> Counter[str]:
+    """Counts the member's objects and closures in unreachable cycles of the youngest generation."""
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        gc.collect(0)
+        kinds = [each if type(each) is FunctionType else type(each) for each in gc.garbage]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    names = (f"{kind.__module__}.{kind.__qualname__}" for kind in kinds)
+    return Counter(name for name in names if name.startswith(MEMBER_PACKAGES))
+
+
+def test_closed_connections_leave_no_cycles(log: Log, tmp_path: Path) -> None:  # noqa: F811
+    keep: list[object] = []
+
+    async def visit(log: Log) -> None:
+        await asyncio.to_thread(use_and_disconnect, address(log), keep)  # starts lazy components
+        gc.disable()
+        gc.collect(0)
+        await asyncio.to_thread(use_and_disconnect, address(log), keep)
+
+    try:
+        # Shutdown waits until all connections have closed.
+        assert run(log, tmp_path, visit=visit, uvloop=True) == 0
+        assert young_garbage() == {}
+    finally:
+        gc.enable()
