@@ -292,14 +292,14 @@ def _json(instance: Instance) -> str:
     consul = f'"consul":{_COMPACT.encode(extra["consul"])},' if extra else ""
     drain = "" if instance.drain_s is None else f'"drain_s":{instance.drain_s},'
     lease = f'"lease":"{instance.lease:x}",' if instance.lease else ""
-    metadata = _COMPACT.encode(dict(instance.metadata)) if instance.metadata else "{}"
+    metadata = ",".join([f"{quoted(k)}:{quoted(v)}" for k, v in sorted(instance.metadata.items())])
     override = "null" if instance.override is None else f'"{instance.override}"'
     ports = ",".join([f"{quoted(name)}:{port}" for name, port in sorted(instance.ports.items())])
     tags = ",".join([quoted(tag) for tag in instance.tags])
     return (
         f'{{"address":{quoted(instance.address)},"changed_at":"{changed_at}",{check}{consul}'
         f'{drain}"grace_s":{instance.grace_s},"id":{quoted(instance.id)},{lease}'
-        f'"metadata":{metadata},'
+        f'"metadata":{{{metadata}}},'
         f'"namespace":{quoted(instance.namespace)},"override":{override},"port":{instance.port},'
         f'"ports":{{{ports}}},"reason":{{"code":{quoted(code)},"text":{quoted(text)}}},'
         f'"region":{quoted(instance.region)},"registered_at":"{registered_at}",'

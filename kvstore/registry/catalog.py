@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.base.go_values import json_object
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
+from kvstore.model.fields import service_name
 from kvstore.model.instances import Instance, Reason, ValidationError
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.pb.kv_pb2 import KeyValue
@@ -96,12 +97,14 @@ class Catalog:
 
     async def wait_ready(self) -> None:
         """Waits until the catalog can serve reads."""
-        await self._ready.wait()
+        if not self._ready.is_set():
+            await self._ready.wait()
 
     async def wait_in_sync(self) -> None:
         """Waits until the catalog reflects this member's applied state and no reload is in
         progress."""
-        await self._in_sync.wait()
+        if not self._in_sync.is_set():
+            await self._in_sync.wait()
 
     async def catch_up(self) -> None:
         """Waits until the catalog reflects every change committed before this call."""
@@ -139,7 +142,7 @@ class Catalog:
 
     def entry(self, name: InstanceName) -> CatalogEntry | None:
         """Returns an instance's entry, or None."""
-        service = self._content.services.get(name.of)
+        service = self._content.services.get(service_name(name.namespace, name.service))
         return service.entries.get(name.id) if service is not None else None
 
     def on_lease(self, lease: int) -> CatalogEntry | None:

@@ -288,6 +288,9 @@ def _with_ttl_and_status(instance: Instance, definitions: Sequence[CheckDefiniti
     elif first is not None:
         ttl_s, grace_s = first.ttl_s, first.after_s or DURATION_MAX_S
     reported = _worst(instance, definitions)
+    now = instance.ttl_s, instance.grace_s, instance.silent, instance.reported
+    if now == (ttl_s, grace_s, False, reported):
+        return instance
     return instance._replace(ttl_s=ttl_s, grace_s=grace_s, silent=False, reported=reported)
 
 

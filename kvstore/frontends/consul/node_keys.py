@@ -72,6 +72,11 @@ class NodeKeys:
         self._scheduled = False
         self._ready = asyncio.Event()
 
+    @property
+    def ready(self) -> bool:
+        """Whether this copy reflects the catalog."""
+        return self._ready.is_set()
+
     async def wait_ready(self) -> None:
         """Waits until this copy reflects the catalog."""
         await self._ready.wait()

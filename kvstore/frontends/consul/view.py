@@ -229,6 +229,8 @@ class ConsulView:
 
     async def settle(self) -> None:
         """Waits until every change applied before this call has been indexed."""
+        if self._settled.is_set() and self.keys.ready and self._catalog.ready:
+            return
         await self._catalog.wait_ready()
         await self.keys.wait_ready()
         await self._settled.wait()
@@ -262,6 +264,9 @@ class ConsulView:
         for instance_name in self._nodes.get(name, _NONE).names():
             return node_address_of(self._instances[instance_name])
         return None
+
+    def _derived_addresses(self, nodes: Iterable[str]) -> dict[str, str | None]:
+        return {each: self._derived_address(each) for each in nodes if each not in self.keys.nodes}
 
     def on_node(self, name: str) -> list[CatalogEntry]:
         """Returns the services of a node."""
@@ -344,9 +349,7 @@ class ConsulView:
         before = _visible_instance(then) if then is not None else None
         after = _visible_instance(now) if now is not None else None
         nodes = [each.node for each in (before, after) if each is not None]
-        derived = {
-            each: self._derived_address(each) for each in nodes if each not in self.keys.nodes
-        }
+        derived = self._derived_addresses(nodes) if self._responses.size else {}
         if now is None:
             del self._instances[name]
         else:
