@@ -14,6 +14,19 @@ from typing import Any
 HISTORY_LENGTH = 60
 
 
+class _Connection(http.client.HTTPConnection):
+    """Sends a request in one write, as Consul's Go client does. Only then can the HTTP fast path
+    serve a registration."""
+
+    def request(self, *args: Any, **options: Any) -> None:
+        self._parts: list[bytes] = []
+        super().request(*args, **options)
+        super().send(b"".join(self._parts))
+
+    def send(self, data: Any) -> None:
+        self._parts.append(data)
+
+
 class DifferenceError(AssertionError):
     """kvstore's response differs from Consul's."""
 
@@ -48,7 +61,7 @@ class Side:
         self.ids: dict[str, str] = {}
         """The IDs that this server generated, by alias."""
         self.aliases: dict[str, str] = {}
-        self._connection = http.client.HTTPConnection("127.0.0.1", http_port, timeout=60)
+        self._connection = _Connection("127.0.0.1", http_port, timeout=60)
 
     def request(self, method: str, path: str, body: Any = None) -> Response:
         """Sends a request. A body other than bytes is sent as JSON."""
