@@ -3,6 +3,8 @@
 - A round starts with a new ID and the current commit index. Heartbeats carry the ID, and replies
   from a quorum prove that no other leader existed when the round started. A reply confirms only its
   own round (R6). Reads received during a round wait for the next one.
+- A forwarded read needs no round if its sender and the leader form a quorum, as two of three voters
+  do. Both were still in this term after the read arrived, which is all that a round would prove.
 - A new leader's commit index may lag behind writes that its predecessor acknowledged, so no round
   starts until an entry of its own term is committed. Until then, reads are held, not dropped (R5).
 - Every attempt produces exactly one ReadState, which has no index if the leader or term changed.
@@ -54,8 +56,16 @@ def _enqueue(state: State, requester: int, contexts: Iterable[int]) -> None:
 
 
 def handle_forward_read(state: State, message: ForwardRead) -> None:
-    """Leader: queues a follower's reads for the next round."""
-    _enqueue(state, message.sender, message.contexts)
+    """Leader: confirms a follower's reads, or queues them for the next round."""
+    if can_begin_round(state) and has_quorum(state.conf.voters, {state.id, message.sender}):
+        _reply(state, message.sender, state.log.commit, message.contexts)
+    else:
+        _enqueue(state, message.sender, message.contexts)
+
+
+def _reply(state: State, requester: int, index: int, contexts: Iterable[int]) -> None:
+    state.now.append(ReadReply(state.id, requester, state.term, index, tuple(contexts)))
+    feed_for_client(state, requester)
 
 
 def flush_reads(state: State) -> None:
@@ -109,8 +119,7 @@ def check_round(state: State) -> None:
         else:
             remote.setdefault(requester, []).append(context)
     for requester, contexts in remote.items():
-        state.now.append(ReadReply(state.id, requester, state.term, index, tuple(contexts)))
-        feed_for_client(state, requester)
+        _reply(state, requester, index, contexts)
     reads.round_reads = []
     reads.round_acks = set()
 

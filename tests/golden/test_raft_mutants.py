@@ -66,7 +66,11 @@ def commits_old_entries_by_counting() -> Patches:
     return [patch.object(replication, "commit_by_counting", commit)]
 
 
-@mutant("read_held_until_first_commit_of_term", "single_voter_holds_reads_until_its_first_commit")
+@mutant(
+    "read_held_until_first_commit_of_term",
+    "single_voter_holds_reads_until_its_first_commit",
+    "forwarded_read_held_until_first_commit_of_term",
+)
 def serves_reads_before_its_first_commit() -> Patches:
     return [patch.object(reads, "can_begin_round", lambda state: state.role is Role.LEADER)]
 
@@ -144,6 +148,11 @@ def serves_reads_without_a_quorum() -> Patches:
         reads.check_round(state)
 
     return [patch.object(reads, "_begin_round", begin)]
+
+
+@mutant("forwarded_read_needs_a_round_without_a_quorum_of_two", "read_of_a_learner_needs_a_round")
+def takes_any_two_nodes_for_a_quorum() -> Patches:
+    return [patch.object(reads, "has_quorum", lambda _voters, present: len(present) >= 2)]
 
 
 @mutant(

@@ -128,24 +128,27 @@ def test_i19_majority_must_acknowledge_the_same_round(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(ReadRepliesMatchRequests, world)
     reads = one.raft._state.reads
+    learner = 4  # With a voter as the requester, no round is needed.
 
     def round_of(number: int, context: int) -> None:
-        reads.round_reads = [(2, context)]
+        reads.round_reads = [(learner, context)]
         for peer in (2, 3):
             invariant.sent(one, Heartbeat(1, peer, 2, 1, number))
 
     round_of(1, 10)
     invariant.sent(two, HeartbeatReply(2, 1, 2, 1, 1))
-    invariant.sent(one, ReadReply(1, 2, 2, 1, (10,)))
+    invariant.sent(one, ReadReply(1, learner, 2, 1, (10,)))
     round_of(2, 11)
     invariant.sent(two, HeartbeatReply(2, 1, 2, 1, 1))
     with expect_violation("I19"):
-        invariant.sent(one, ReadReply(1, 2, 2, 1, (11,)))
+        invariant.sent(one, ReadReply(1, learner, 2, 1, (11,)))
     # A duplicated request joins two rounds, and the first is sufficient.
     round_of(3, 12)
     round_of(4, 12)
     invariant.sent(two, HeartbeatReply(2, 1, 2, 3, 1))
-    invariant.sent(one, ReadReply(1, 2, 2, 1, (12,)))
+    invariant.sent(one, ReadReply(1, learner, 2, 1, (12,)))
+    with expect_violation("I19"):
+        invariant.sent(one, ReadReply(1, learner, 2, 1, (13,)))
 
 
 def test_i20_reads_are_monotonic(world: StubWorld) -> None:

@@ -3,7 +3,7 @@
 A member never reuses a request ID, even across restarts. The reply comes from the same leader and
 term that the request was sent to, and its index is at least the highest known commit index at the
 time of the request. The leader replies only after a majority has acknowledged the heartbeat round
-started for those reads.
+started for those reads, or if it forms a majority with the requester.
 """
 
 from __future__ import annotations
@@ -86,10 +86,11 @@ class ReadRepliesMatchRequests(Invariant):
                 rounds.of_read.setdefault(read, []).append(message.read_id)
 
     def _check_round(self, p: Process, reply: ReadReply) -> None:
-        rounds = self._rounds.get((reply.sender, reply.term))
-        if rounds is None:
-            return
+        rounds = self._rounds.get((reply.sender, reply.term), _Rounds({}, {}))
         conf = p.raft.conf
+        # The request itself shows that its sender was in this term.
+        if len({reply.sender, reply.to} & set(conf.voters)) >= majority(conf):
+            return
         for context in reply.contexts:
             # A duplicated request may be in two rounds.
             numbers = rounds.of_read.get((reply.to, context), [])
@@ -97,7 +98,7 @@ class ReadRepliesMatchRequests(Invariant):
                 sum(voter in rounds.confirmed[number] for voter in conf.voters)
                 for number in numbers
             ]
-            if confirmed and max(confirmed) < majority(conf):
+            if max(confirmed, default=0) < majority(conf):
                 raise self.violated(
                     f"{p.name}, leader of term {reply.term}, confirmed read {context} of member "
                     f"{reply.to:x}, but rounds {numbers} were acknowledged by only {confirmed} of "
