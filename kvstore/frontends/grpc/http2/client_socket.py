@@ -131,6 +131,7 @@ class ClientSocket(asyncio.Protocol):
         self._marked = False
         self._last_received_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
+        self._ack_timer: asyncio.TimerHandle | None = None
         self._closing = False
 
     # asyncio.Protocol callbacks.
@@ -316,11 +317,23 @@ class ClientSocket(asyncio.Protocol):
             self._abort_on_bug()
             return
         if connection.out:
+            connection.release_ack()
             data = b"".join(connection.out)
             connection.flushed()
             transport.write(data)
+            if self._ack_timer is not None:
+                self._ack_timer.cancel()
+                self._ack_timer = None
+        elif connection.delayed_ack and self._ack_timer is None:
+            self._ack_timer = self._server.loop.call_later(limits.BDP_ACK_DELAY_S, self._ack_due)
         if connection.finished or (connection.draining and not connection.streams):
             self._close()
+
+    def _ack_due(self) -> None:
+        self._ack_timer = None
+        if self._connection is not None:
+            self._connection.release_ack()
+            self.flush()
 
     def _close(self) -> None:
         """Half-closes the connection and lingers.

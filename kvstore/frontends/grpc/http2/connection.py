@@ -39,6 +39,9 @@ _SETTINGS: Final = (
 
 _PREFIXED: Final = frames.PADDED | frames.PRIORITY_FLAG
 
+_BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+"""The payload of the ping with which grpc-go estimates the bandwidth-delay product."""
+
 _OVERLOADED: Final = Request(
     None, rejection=responses.trailers_only(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
 )
@@ -106,6 +109,8 @@ class Connection(Output):
         self.deferred_frames: list[frames.Frame] = []
         """Frames deferred to the next event loop iteration. `feed` resumes them even when given no
         data."""
+        self.delayed_ack = b""
+        """The acknowledgment of a BDP ping. The socket's owner sends it with the next output."""
         # Frame parsing and input limits.
         self._splitter = frames.FrameSplitter()
         self._preface = frames.PREFACE
@@ -450,7 +455,18 @@ class Connection(Output):
         self._flood_detector.frame(self._progress)
         if not flags & frames.ACK:
             self._pings.ping(self.sent, bool(self.streams))
-            self.out.append(frames.ping(payload, ack=True))
+            ack = frames.ping(payload, ack=True)
+            if payload == _BDP_PING and not self.delayed_ack:
+                self.delayed_ack = ack
+            else:
+                self.release_ack()
+                self.out.append(ack)
+
+    def release_ack(self) -> None:
+        """Moves the delayed acknowledgment, if any, to the output."""
+        if self.delayed_ack:
+            self.out.append(self.delayed_ack)
+            self.delayed_ack = b""
 
     def _priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         """Ignores priorities, which RFC 9113 deprecates."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 __all__ = (
+    "BDP_ACK_DELAY_S",
     "BLOCK_CACHE_ENTRIES",
     "BLOCK_CACHE_ENTRY_BYTES",
     "CLOSE_LINGER_S",
@@ -123,6 +124,10 @@ FLOOD_PERIOD_S = 10.0
 
 PING_STRIKES = 2
 """Number of premature pings tolerated between two transmissions to the client."""
+
+BDP_ACK_DELAY_S = 0.01
+"""Maximum time that the acknowledgment of a BDP ping waits for other output. Go clients send such a
+ping after a response, and a separate write for it would cost about as much as the response."""
 
 IDLE_PING_S = 7200.0
 """Minimum ping interval for a connection without calls in flight."""

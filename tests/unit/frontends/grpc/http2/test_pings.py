@@ -89,6 +89,30 @@ def test_ping_after_each_response_is_allowed(server: Running, name: str) -> None
             assert raw.is_alive()
 
 
+BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+
+
+@pytest.mark.patches
+def test_bdp_ping_is_acknowledged_with_the_next_output(
+    server: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "BDP_ACK_DELAY_S", 3600.0)
+    with Raw(server.target) as raw:
+        raw.send(frames.ping(BDP_PING, ack=False))
+        raw.call(1, b"1")
+        kinds = [raw.next()[0] for _ in range(4)]
+        assert kinds == [frames.HEADERS, frames.DATA, frames.HEADERS, frames.PING]
+        raw.send(frames.ping(BDP_PING, ack=False) + frames.ping(b"12345678", ack=False))
+        assert [raw.next()[3] for _ in range(2)] == [BDP_PING, b"12345678"]
+
+
+def test_bdp_ping_is_acknowledged_without_other_output(server: Running) -> None:
+    with Raw(server.target) as raw:
+        for _ in range(2):
+            raw.send(frames.ping(BDP_PING, ack=False))
+            assert raw.next() == (frames.PING, frames.ACK, 0, BDP_PING)
+
+
 def ends(target: str, keepalive_ms: int) -> grpc.StatusCode | None:
     """Returns the status with which an idle stream fails at this keepalive interval, or None if it
     stays open."""
