@@ -80,6 +80,7 @@ def record_relayed_entries(state: State, progress: Progress) -> None:
 
 def record_client_wait(state: State, peer: int) -> None:
     """Leader: records that a client of `peer` is waiting for the current last entry."""
+    state.progress[peer].forwarded_index = state.log.last_index
     if peer not in state.conf.voters:
         state.feeding.client_waits[peer] = state.log.last_index
 

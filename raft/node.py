@@ -511,6 +511,11 @@ class RaftNode:
         log."""
         return self._state.log.term_at(index)
 
+    def forwarded_index(self, peer: int) -> int:
+        """Leader: returns the index of the last entry that `peer` has forwarded; 0 if none."""
+        progress = self._state.progress.get(peer)
+        return 0 if progress is None else progress.forwarded_index
+
     def committed_within(self, index: int, term: int) -> tuple[int, int]:
         """Returns the latest committed (index, term) that a log ending there could contain."""
         return membership.committed_within(self._state, index, term)

@@ -31,6 +31,7 @@ class Progress:
         "_window",
         "fetching",
         "force_append",
+        "forwarded_index",
         "inflight_bytes",
         "known_commit",
         "match",
@@ -63,6 +64,8 @@ class Progress:
         """The commit index at such a learner's last report, which its next report must reach."""
         self.sent_commit = 0
         """The highest commit index sent to the follower in an append."""
+        self.forwarded_index = 0
+        """The last index of the log after the follower's latest forwarded proposal."""
         self.known_commit = 0
         """The highest commit index that the follower has confirmed."""
         self._window: deque[tuple[int, int]] = deque()

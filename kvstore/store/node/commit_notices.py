@@ -2,11 +2,13 @@
 
 Raft emits a `CommitNotice` as soon as the commit index advances. Every append carries the same
 information, and waking a follower just for a notice costs as much as the write itself. During a
-stream of writes, notices are therefore delayed briefly in favor of the next append. Two kinds of
-notices are sent without delay:
+stream of writes, notices are therefore delayed briefly in favor of the next append. These notices
+are sent without delay:
 
-- notices after an isolated write, and
-- notices to a follower that forwards reads or writes, because its clients are waiting for them.
+- notices after an isolated write,
+- notices to a follower that has recently forwarded a read, because its next read needs them, and
+- notices to a follower whose client is waiting for a forwarded write. They even precede the
+  leader's own apply.
 """
 
 from __future__ import annotations
@@ -21,35 +23,52 @@ from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Me
 __all__ = ("FORWARDED_REQUESTS", "CommitNotifier")
 
 FORWARDED_REQUESTS: Final = frozenset((ForwardProposal, ForwardRead))
-"""The messages with which a follower forwards a client request."""
+"""The messages with which a follower forwards a client request. Kept for backward compatibility."""
 
 
 class CommitNotifier:
     """The latest unsent notice for each follower."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, send: Callable[[int, list[Message]], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        send: Callable[[int, list[Message]], None],
+        forwarded_index: Callable[[int], int] = lambda _peer_id: 0,
     ) -> None:
+        """`forwarded_index` returns the index of the last write that a follower has forwarded."""
         self._loop = loop
         self._send = send
+        self.forwarded_index = forwarded_index
         self._waiting: dict[int, CommitNotice] = {}
         self._due: dict[int, CommitNotice] = {}
         """The notices that are sent as soon as the client responses have been flushed."""
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
-        self._forwarded_at: dict[int, float] = {}
-        """The time at which each follower last forwarded a client request."""
+        self._read_at: dict[int, float] = {}
+        """The time at which each follower last forwarded a read."""
+        self._sent_commit: dict[int, int] = {}
+        """The commit index in the last append or notice that was sent to each follower."""
         self._timer: asyncio.TimerHandle | None = None
 
     def received(self, messages: Sequence[Message]) -> None:
-        """Sends the pending notice to any peer that forwards a client request in `messages`."""
+        """Sends the pending notice to any peer that forwards a read in `messages`."""
         for message in messages:
-            if type(message) in FORWARDED_REQUESTS:
+            if type(message) is ForwardRead:
                 peer_id = message.sender
-                self._forwarded_at[peer_id] = self._loop.time()
-                notice = self._waiting.pop(peer_id, None)
+                self._read_at[peer_id] = self._loop.time()
+                notice = self._waiting.get(peer_id)
                 if notice is not None:
-                    self._send(peer_id, [notice])
+                    self._send_one(notice)
+
+    def send(self, peer_id: int, messages: list[Message]) -> None:
+        """Sends messages immediately, and records the commit index that they carry."""
+        for message in messages:
+            if type(message) is Append or type(message) is CommitNotice:
+                self._sent_commit[peer_id] = message.commit
+                notice = self._waiting.get(peer_id)
+                if notice is not None and notice.commit <= message.commit:
+                    del self._waiting[peer_id]
+        self._send(peer_id, messages)
 
     def on_send(self, peer_id: int, messages: list[Message]) -> None:
         """Records outgoing messages. An append among them supersedes the peer's pending notice."""
@@ -64,10 +83,15 @@ class CommitNotifier:
         last, before = self._appended.get(peer_id, (0.0, -1.0))
         return last - before <= NOTICE_DELAY_S
 
+    def awaits_commit(self, peer_id: int) -> bool:
+        """Returns whether this follower has yet to learn that its forwarded write is committed."""
+        return self.forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
+
     def has_clients(self, peer_id: int) -> bool:
-        """Returns whether this follower has recently forwarded a client request."""
-        forwarded_at = self._forwarded_at.get(peer_id)
-        return forwarded_at is not None and self._loop.time() - forwarded_at < FOLLOWER_ACTIVE_S
+        """Returns whether delaying a message to this follower would delay one of its clients."""
+        read_at = self._read_at.get(peer_id)
+        is_reading = read_at is not None and self._loop.time() - read_at < FOLLOWER_ACTIVE_S
+        return is_reading or self.awaits_commit(peer_id)
 
     def add(self, notice: CommitNotice) -> None:
         """Schedules a notice, to be sent after this iteration's client responses at the
@@ -88,7 +112,10 @@ class CommitNotifier:
     def _send_due(self, peer_id: int) -> None:
         notice = self._due.pop(peer_id, None)
         if notice is not None:
-            self._send(peer_id, [notice])
+            self._send_one(notice)
+
+    def _send_one(self, notice: CommitNotice) -> None:
+        self.send(notice.to, [notice])
 
     def _send_overdue(self, overdue: dict[int, CommitNotice]) -> None:
         """Sends the notices that were pending when the timer was set, and rearms it for newer
@@ -96,8 +123,7 @@ class CommitNotifier:
         self._timer = None
         for peer_id, notice in overdue.items():
             if self._waiting.get(peer_id) is notice:
-                del self._waiting[peer_id]
-                self._send(peer_id, [notice])
+                self._send_one(notice)
         if self._waiting:
             self._timer = self._loop.call_later(
                 NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)

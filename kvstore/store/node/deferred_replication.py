@@ -10,8 +10,10 @@ Rules:
 
 1. The followers that most recently completed a quorum receive everything immediately. If one of
    them stalls, a client waits for one delay, and another follower takes its position.
-2. Followers that forward client requests receive everything immediately too.
-3. Appends to a follower are sent in the order in which Raft produced them.
+2. Followers that forward reads, or wait for a forwarded write, receive everything immediately too.
+3. A forwarded write waits for the follower that forwarded it in any case. For that write, this
+   follower therefore replaces the slowest one of the quorum.
+4. Appends to a follower are sent in the order in which Raft produced them.
 """
 
 from __future__ import annotations
@@ -19,9 +21,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from kvstore.store.node.commit_notices import FORWARDED_REQUESTS, CommitNotifier
+from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
-from raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message
+from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply, Message
 from raft.types import Entry
 
 __all__ = ("DeferredSender",)
@@ -60,6 +62,7 @@ class _Ranking:
         self.rounds: dict[int, int] = {}
         """The last log index and the last ReadIndex round that each follower has acknowledged."""
         self.outside_quorum: Sequence[int] = ()
+        self.slowest_in_quorum = 0
         self._by_speed: list[int] = []
 
     def record_reply(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
@@ -76,6 +79,7 @@ class _Ranking:
             by_speed.remove(peer_id)
             by_speed.insert(0, peer_id)
         self.outside_quorum = by_speed[needed:]
+        self.slowest_in_quorum = by_speed[needed - 1] if self.outside_quorum else 0
 
 
 class DeferredSender:
@@ -95,10 +99,11 @@ class DeferredSender:
         self._heartbeats: dict[int, Heartbeat] = {}
         self._round_at: dict[int, float] = {}
         """The time of the last ReadIndex heartbeat for each follower."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timers: dict[int, asyncio.TimerHandle] = {}
+        """The timer that releases each follower's deferred messages."""
 
     def received(self, messages: Sequence[Message], term: int, voters: Sequence[int]) -> None:
-        """Updates a peer's rank, and flushes its messages if it forwards a request. Leader only."""
+        """Updates a peer's rank, and flushes its messages if it forwards a read. Leader only."""
         ranking = self._ranking
         if ranking.term != term or ranking.voters != voters:
             ranking = self._ranking = _Ranking(term, voters)
@@ -109,22 +114,28 @@ class DeferredSender:
                 ranking.record_reply(message.sender, message.index, ranking.indexes)
             elif type(message) is HeartbeatReply:
                 ranking.record_reply(message.sender, message.read_id, ranking.rounds)
-            elif type(message) in FORWARDED_REQUESTS:
+            elif type(message) is ForwardRead:
                 self._release(message.sender)
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends or defers one turn's messages to a peer."""
-        if (
-            peer_id in self._ranking.outside_quorum
-            and len(messages) == 1
-            and self._defer(messages[0])
-        ):
-            if self._timer is None:
-                self._timer = self._loop.call_later(DEFERRED_SEND_DELAY_S, self._release_all)
+        if len(messages) == 1 and self._is_spare(messages[0]) and self._defer(messages[0]):
+            if peer_id not in self._timers:
+                self._timers[peer_id] = self._loop.call_later(
+                    DEFERRED_SEND_DELAY_S, self._release, peer_id
+                )
             return
         if peer_id in self._appends and Append in map(type, messages):
-            messages = [self._appends.pop(peer_id).merged(), *messages]
+            messages = [*self._take(peer_id), *messages]
         self._send(peer_id, messages)
+
+    def _is_spare(self, message: Message) -> bool:
+        """Returns whether a quorum is expected without this message's receiver (rules 1 and 3)."""
+        ranking = self._ranking
+        if message.to != ranking.slowest_in_quorum or type(message) is not Append:
+            return message.to in ranking.outside_quorum
+        index = message.prev_index + 1
+        return index in map(self._notices.forwarded_index, ranking.outside_quorum)
 
     def _defer(self, message: Message) -> bool:
         """Defers a message if possible, and returns whether it did."""
@@ -150,23 +161,22 @@ class DeferredSender:
         batch.add(append)
         return True
 
-    def _release(self, peer_id: int) -> None:
+    def _take(self, peer_id: int) -> list[Message]:
+        """Removes and returns a follower's deferred messages."""
         messages: list[Message] = []
         if peer_id in self._appends:
             messages.append(self._appends.pop(peer_id).merged())
         if peer_id in self._heartbeats:
             messages.append(self._heartbeats.pop(peer_id))
-        if messages:
-            self._send(peer_id, messages)
+        if peer_id in self._timers:
+            self._timers.pop(peer_id).cancel()
+        return messages
 
-    def _release_all(self) -> None:
-        self._timer = None
-        for peer_id in [*self._appends, *self._heartbeats]:
-            self._release(peer_id)
+    def _release(self, peer_id: int) -> None:
+        if messages := self._take(peer_id):
+            self._send(peer_id, messages)
 
     def close(self) -> None:
         """Discards all deferred messages."""
-        self._appends.clear()
-        self._heartbeats.clear()
-        if self._timer is not None:
-            self._timer.cancel()
+        for peer_id in list(self._timers):
+            self._take(peer_id)

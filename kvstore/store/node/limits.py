@@ -30,7 +30,7 @@ NOTICE_DELAY_S = 0.005
 """While writes are closer together than this, commit notices are piggybacked on the next append.
 The last notice is delayed by at most twice this interval."""
 FOLLOWER_ACTIVE_S = 1.0
-"""The period after a forwarded request during which a follower gets commit notices without
+"""The period after a forwarded read during which a follower gets commit notices without
 delay."""
 
 DEFERRED_SEND_DELAY_S = 0.005

@@ -94,8 +94,8 @@ class MemberLoop:
         self._expect_writes = expect_writes
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
-        self._notices = CommitNotifier(self._loop, delegate.send)
-        self._deferred = DeferredSender(self._loop, delegate.send, self._notices)
+        self._notices = CommitNotifier(self._loop, delegate.send, core.raft.forwarded_index)
+        self._deferred = DeferredSender(self._loop, self._notices.send, self._notices)
         core.applier.on_loop = self._from_thread
         self.on_turn: Callable[[], None] = lambda: None
         """Called in every turn, after Raft has run."""
@@ -304,7 +304,7 @@ class MemberLoop:
     def _send(self, messages: list[Message]) -> None:
         by_peer: defaultdict[int, list[Message]] = defaultdict(list)
         for message in messages:
-            if type(message) is CommitNotice:
+            if type(message) is CommitNotice and not self._notices.awaits_commit(message.to):
                 self._late_notices.append(message)
             else:
                 by_peer[message.to].append(message)

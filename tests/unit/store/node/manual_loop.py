@@ -8,12 +8,22 @@ from itertools import count
 from typing import Any
 
 
+class Handle:
+    """A scheduled call."""
+
+    def __init__(self, call: Callable[..., None], args: tuple[Any, ...]) -> None:
+        self.call, self.args, self.canceled = call, args, False
+
+    def cancel(self) -> None:
+        self.canceled = True
+
+
 class HandLoop:
     """The scheduling methods of an event loop, driven by `run`."""
 
     def __init__(self) -> None:
         self.now = 100.0
-        self._due: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._due: list[tuple[float, int, Handle]] = []
         self._order = count()
 
     def time(self) -> float:
@@ -22,12 +32,15 @@ class HandLoop:
     def call_soon(self, call: Callable[..., None], *args: Any) -> None:
         self.call_later(0, call, *args)
 
-    def call_later(self, delay_s: float, call: Callable[..., None], *args: Any) -> None:
-        heapq.heappush(self._due, (self.now + delay_s, next(self._order), call, args))
+    def call_later(self, delay_s: float, call: Callable[..., None], *args: Any) -> Handle:
+        handle = Handle(call, args)
+        heapq.heappush(self._due, (self.now + delay_s, next(self._order), handle))
+        return handle
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
         while self._due and self._due[0][0] <= end:
-            self.now, _, call, args = heapq.heappop(self._due)
-            call(*args)
+            self.now, _, handle = heapq.heappop(self._due)
+            if not handle.canceled:
+                handle.call(*handle.args)
         self.now = end

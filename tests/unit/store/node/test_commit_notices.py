@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-import pytest
-
 from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
-from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
+from raft.messages import Append, CommitNotice, ForwardRead, Message
 from tests.unit.store.node.manual_loop import HandLoop
 
 LEADER, FOLLOWER, OTHER = 1, 2, 3
@@ -19,7 +17,9 @@ class _Harness:
     def __init__(self) -> None:
         self.loop = HandLoop()
         self.notified: list[tuple[int, int]] = []
-        self.notices = CommitNotifier(cast("asyncio.AbstractEventLoop", self.loop), self._send)
+        self.forwarded = {FOLLOWER: 0, OTHER: 0}
+        loop = cast("asyncio.AbstractEventLoop", self.loop)
+        self.notices = CommitNotifier(loop, self._send, self.forwarded.__getitem__)
 
     def _send(self, peer_id: int, messages: list[Message]) -> None:
         for message in messages:
@@ -77,16 +77,12 @@ def test_only_the_last_write_of_a_burst_gets_a_notice() -> None:
     assert len(harness.notified) == count_before
 
 
-@pytest.mark.parametrize(
-    "client_message",
-    [ForwardProposal(FOLLOWER, LEADER, 1, 1, 1, [b"x"]), ForwardRead(FOLLOWER, LEADER, 1, 9)],
-)
-def test_follower_with_clients_is_notified_immediately(client_message: Message) -> None:
+def test_follower_with_readers_is_notified_immediately() -> None:
     harness = _Harness()
     for index in range(1, 10):
         harness.write(index, FOLLOWER, OTHER)
     before = len(harness.notified)
-    harness.notices.received([client_message])
+    harness.notices.received([ForwardRead(FOLLOWER, LEADER, 1, [9])])
     assert harness.notified[before:] == [(FOLLOWER, 9)]
     for index in range(10, 20):
         harness.write(index, FOLLOWER, OTHER)
@@ -96,3 +92,14 @@ def test_follower_with_clients_is_notified_immediately(client_message: Message) 
     for index in range(20, 40):
         harness.write(index)
     assert len(harness.notified) <= before + 2
+
+
+def test_follower_is_notified_immediately_until_its_own_write_is_committed() -> None:
+    harness = _Harness()
+    for index in range(1, 10):
+        harness.write(index, FOLLOWER, OTHER)
+    harness.notified.clear()
+    harness.forwarded[FOLLOWER] = 11
+    for index in range(10, 14):
+        harness.write(index, FOLLOWER, OTHER)
+    assert harness.notified == [(FOLLOWER, 10), (FOLLOWER, 11)]

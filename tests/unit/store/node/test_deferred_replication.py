@@ -22,10 +22,11 @@ class Leader:
     def __init__(self, voters=(LEADER, QUICK, SLOW)):
         self.loop, self.voters, self.term, self.last, self.round = HandLoop(), voters, 1, 0, 0
         self.sent = {peer: [] for peer in (*voters[1:], LEARNER)}
-        self.notices = CommitNotifier(self.loop, None)
-        self.sender = DeferredSender(
-            self.loop, lambda to, sent: self.sent[to].extend(sent), self.notices
+        self.forwarded = dict.fromkeys(self.sent, 0)
+        self.notices = CommitNotifier(
+            self.loop, lambda to, sent: self.sent[to].extend(sent), self.forwarded.get
         )
+        self.sender = DeferredSender(self.loop, self.notices.send, self.notices)
         self.write()
         for peer in self.sent:
             self.acknowledge(peer)
@@ -45,6 +46,10 @@ class Leader:
         for peer in self.sent:
             self.send(Append(LEADER, peer, self.term, before, self.term, before, entries))
         self.loop.run(STEP_S)
+
+    def forward(self, peer):
+        self.forwarded[peer] = self.last + 1
+        self.write()
 
     def acknowledge(self, peer):
         self.receive(AppendReply(peer, LEADER, self.term, self.last, False, 0, 0))
@@ -140,6 +145,27 @@ def test_follower_with_a_client_is_never_deferred() -> None:
     assert leader.appends(SLOW) == [[2]]
     leader.write()
     assert leader.appends(SLOW) == [[2], [3]]
+
+
+def test_forwarded_write_goes_to_its_follower_instead_of_the_preferred_one() -> None:
+    leader = Leader()
+    leader.write()
+    leader.forward(SLOW)
+    assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2]], [[2], [3]])
+    leader.write()  # It carries the commit index for which SLOW is waiting.
+    leader.forward(QUICK)
+    assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2], [3], [4], [5]], [[2], [3], [4]])
+
+
+@pytest.mark.parametrize("voters", [2, 3, 4, 5, 7])
+def test_forwarded_write_reaches_a_majority_at_once_and_the_rest_after_a_delay(voters: int) -> None:
+    for origin in (*range(2, voters + 1), LEARNER):
+        leader = Leader(tuple(range(1, voters + 1)))
+        leader.forward(origin)
+        assert leader.sent[origin]
+        assert sum(bool(leader.sent[peer]) for peer in leader.voters[1:]) == voters // 2
+        leader.loop.run(DEFERRED_SEND_DELAY_S)
+        assert all(leader.appends(peer) == [[2]] for peer in leader.sent)
 
 
 def test_append_never_overtakes_deferred_appends() -> None:
