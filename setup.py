@@ -38,7 +38,7 @@ COMPILED = {
     "kvstore/store/watch": "events hub index ranges",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_clock lease_deadlines log_memory loop lost_leader member peer_rpc proposals read_index "
-    "read_queue stages threads deferred_replication work",
+    "read_queue renewal_batches stages threads deferred_replication work",
     "kvstore/store/peers": "connection dialer channel link network outbox server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "cache responder ttl_tracker udp wire",

@@ -153,6 +153,11 @@ MAX_LEASES_PER_TICK = 5_000
 MAX_RENEWALS_PER_CALL = 10_000
 """The maximum number of leases per call of `Node.renew_leases`, and per RPC that it makes."""
 
+RENEWAL_BATCH = 256
+RENEWAL_BATCH_WAIT_S = 0.01
+"""The maximum number of keep-alives that one read authorizes, and the maximum time that they wait
+for the previous batch, which an expiring lease or a distant leader can delay."""
+
 LEASE_FORWARD_RETRY_S = 0.05
 """The delay between attempts to forward a keep-alive to the leader."""
 

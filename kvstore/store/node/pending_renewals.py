@@ -16,12 +16,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.lease_calls import LeaseCalls
-from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
+from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL, MAX_WAITING_READS
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
 from kvstore.store.node.read_queue import Caller
+from kvstore.store.node.renewal_batches import RenewalBatcher
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack
@@ -58,6 +59,7 @@ class PendingRenewals:
         self._calls = calls
         self._leases = leases
         self._users = users
+        self._batcher = RenewalBatcher(leases, users)
         self._pending: dict[_Renewal, None] = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -78,16 +80,11 @@ class PendingRenewals:
 
         `done` receives the TTL, or 0 if the lease is gone.
         """
+        if len(self._pending) >= MAX_WAITING_READS:
+            done(None, TOO_MANY_REQUESTS)
+            return
         renewal = self._add((lease_id,), caller.principal, caller)
-
-        def checked(_result: None, error: EtcdError | None) -> None:
-            del self._pending[renewal]
-            if error is None:
-                self._leases.keep_alive(lease_id, done, True)
-            else:
-                done(None, error)
-
-        self._users.check_renewal(caller, lease_id, checked)
+        self._batcher.add(lease_id, caller, partial(self._pending.pop, renewal), done)
 
     def _add(
         self, lease_ids: Sequence[int], principal: Principal | None, caller: Caller | None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeAlias, TypeVar
 
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.callbacks import Done
@@ -49,6 +49,10 @@ __all__ = (
     "normalize_hash",
 )
 
+T = TypeVar("T")
+_Renewals: TypeAlias = Sequence[tuple[Principal | None, int]]
+"""Lease IDs, each with the principal that wants to renew it."""
+
 
 class _Member(StateReader, Proposer, Protocol):
     """The part of `Node` that user management uses."""
@@ -57,8 +61,8 @@ class _Member(StateReader, Proposer, Protocol):
 
     def read(
         self,
-        start: Reading[None],
-        done: Done[None],
+        start: Reading[T],
+        done: Done[T],
         *,
         linearizable: bool,
         caller: Caller | None = None,
@@ -71,6 +75,21 @@ def _check_leases(
 ) -> Job[None]:
     if view.auth.enabled:
         yield from view.permit_leases(principal, lease_ids, writing=writing)
+
+
+def _denials(renewals: _Renewals, view: StateView) -> Job[list[EtcdError | None]]:
+    denials: list[EtcdError | None] = []
+    for principal, lease_id in renewals:
+        try:
+            yield from _check_leases(principal, (lease_id,), True, view)
+        except EtcdError as error:
+            detach(error)
+            denials.append(error)
+        else:
+            denials.append(None)
+        if len(denials) % SLICE_VALUES == 0:
+            yield
+    return denials
 
 
 class Users:
@@ -175,27 +194,12 @@ class Users:
         check = partial(_check_leases, principal, lease_ids, writing)
         await self._node.reading(check, linearizable=True)
 
-    def check_renewal(self, caller: Caller, lease_id: int, done: Done[None]) -> None:
-        """Like `permit_leases` for writing to one lease, but passes the outcome to `done`."""
-        check = partial(_check_leases, caller.principal, (lease_id,), True)
-        self._node.read(check, done, linearizable=True, caller=caller, short=True)
+    def check_renewals(self, renewals: _Renewals, done: Done[list[EtcdError | None]]) -> None:
+        """Passes the reason for denying each renewal, or None, to `done`. Linearizable."""
+        self._node.read(partial(_denials, renewals), done, linearizable=True, short=True)
 
     async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:
         """Returns the leases for which the client may write all attached keys. Linearizable."""
-
-        def reading(view: StateView) -> Job[list[int]]:
-            if not view.auth.enabled:
-                return list(lease_ids)
-            permitted: list[int] = []
-            for count, lease_id in enumerate(lease_ids, 1):
-                try:
-                    yield from view.permit_leases(principal, (lease_id,), writing=True)
-                except EtcdError as error:
-                    detach(error)
-                else:
-                    permitted.append(lease_id)
-                if count % SLICE_VALUES == 0:
-                    yield
-            return permitted
-
-        return await self._node.reading(reading, linearizable=True)
+        renewals = [(principal, lease_id) for lease_id in lease_ids]
+        denials = await self._node.reading(partial(_denials, renewals), linearizable=True)
+        return [each for each, denial in zip(lease_ids, denials, strict=True) if denial is None]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
+from collections import Counter
 from pathlib import Path
 
 import hpack
@@ -21,6 +22,7 @@ from kvstore.frontends.grpc.http2.sessions import BidiCall
 from kvstore.frontends.grpc.logins import PasswordLogin
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.limits import RENEWAL_BATCH
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
@@ -103,6 +105,13 @@ async def enable_auth(nodes: Nodes) -> tuple[list[GoClient], str]:
     followers = [node for node in nodes.by_name.values() if node is not leader]
     clients = [GoClient(node) for node in (leader, *followers)]
     return clients, await clients[0].logins.log_in("al", "al", "")
+
+
+async def collect(client: GoClient, count: int) -> list[int | str]:
+    results: list[int | str] = []
+    while len(results) < count:
+        results += await until(client.receive)
+    return results
 
 
 async def grant_as_member(node: Node, ttl_s: int) -> int:
@@ -205,6 +214,38 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
         await change(clients[1].node, AuthChange.USER_DELETE, MEMBER, name="al")
         for client in clients:
             assert await client.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
+
+
+@on_leaping_loop
+async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        clients, token = await enable_auth(nodes)
+        node = clients[0].node
+        short, long, forbidden = [await grant_as_member(node, ttl_s) for ttl_s in (500, 600, 700)]
+        put = rpc_pb2.PutRequest(key=b"other", lease=forbidden)
+        await node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+        for client in clients:
+            assert await client.keep_alive_once(short, token) == 500
+            for _ in range(RENEWAL_BATCH // 4):  # more than one batch
+                for lease in (short, forbidden, long, forbidden + 1):
+                    client.send(lease, {"token": token})
+                client.send(short, {})
+            results = await collect(client, RENEWAL_BATCH // 4 * 5)
+            expected = (500, PERMISSION_DENIED.message, 600, 0, USER_EMPTY.message)
+            assert Counter(results) == dict.fromkeys(expected, RENEWAL_BATCH // 4)
+
+
+@on_leaping_loop
+async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        (leader, follower, _), token = await enable_auth(nodes)
+        expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
+        leader.node.expiring([expiring])  # Its renewal waits for the revocation.
+        leader.send(expiring, {"token": token})
+        await until(lambda: leader.node.running.core.lessor._waiting)
+        assert await leader.keep_alive_once(lease, token) == 600
+        await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
+        assert await leader.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
 
 @on_leaping_loop
