@@ -98,6 +98,7 @@ def test_bdp_ping_is_acknowledged_with_the_next_output(
 ) -> None:
     monkeypatch.setattr(limits, "BDP_ACK_DELAY_S", 3600.0)
     with Raw(server.target) as raw:
+        assert raw.is_alive()  # The output of the handshake must not carry the acknowledgment.
         raw.send(frames.ping(BDP_PING, ack=False))
         raw.call(1, b"1")
         kinds = [raw.next()[0] for _ in range(4)]
