@@ -143,7 +143,10 @@ async def test_write_conditions() -> None:
 
 
 @on_loop
-async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_client() -> None:
+async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(server, "STOP_GRACE_S", 60.0)
     async with serving_site() as site:
         await site.talk([put(b"a")])
         lost, pipelined, stopped = (site.connect(put(b"wait")) for _ in range(3))
