@@ -79,6 +79,9 @@ class PendingKeys:
         self.relies_on_values: set[bytes] = set()
         self.relies_on_locks: set[bytes] = set()
         self.relies_on_trees: set[bytes] = set()
+        self.relies_on_notes: set[bytes] = set()
+        self.relies_on_creation: dict[bytes, int] = {}
+        """The keys that must not have been recreated, with their create revisions."""
 
     def run(self, operations: Sequence[KvOperation]) -> KvOutcome:
         """Runs the operations in order. If any is rejected up front, none is run."""
@@ -138,6 +141,17 @@ class PendingKeys:
         if self.found[key].lock:
             self.relies_on_locks.add(key)
 
+    def rely_on_lock_index(self, key: bytes, *, acquiring: bool) -> None:
+        """Adds a key's lock index to the read set. Plain writes reset it to 0, so they do not
+        conflict if it is 0 already. Only an acquisition raises it, and that writes the note."""
+        entry = self.found[key].entry
+        if entry is None or entry.lock_index:
+            self.add_to_read_set(key)
+            return
+        self.relies_on_creation[key] = entry.created
+        if acquiring:  # otherwise the unchanged lock key rules out an acquisition
+            self.relies_on_notes.add(key)
+
     def under(self, prefix: bytes) -> list[ConsulEntry]:
         """Returns all entries with a prefix, sorted by key."""
         return [
@@ -176,7 +190,7 @@ def _lock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     if before.session != op.session:
         if before.session:
             raise PreconditionError(f"failed to lock key {_quoted(op.key)}, lock is already held")
-        pending.add_to_read_set(op.key)  # another session may lock and unlock it in the meantime
+        pending.rely_on_lock_index(op.key, acquiring=True)
         lock_index += 1
     held = (op.session, session.behavior == DELETE)
     return (pending.write(ConsulEntry(op.key, op.value, op.flags, lock_index, *held)),)
@@ -192,7 +206,7 @@ def _unlock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
             f"failed to unlock key {_quoted(op.key)}, lock isn't held, or is held by another "
             "session"
         )
-    pending.add_to_read_set(op.key)
+    pending.rely_on_lock_index(op.key, acquiring=False)
     return (pending.write(ConsulEntry(op.key, op.value, op.flags, before.lock_index)),)
 
 

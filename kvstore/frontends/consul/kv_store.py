@@ -403,6 +403,10 @@ def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> Iterator[
         yield unchanged(prefix + key, pending.found[key].revision)
     for key in pending.relies_on_locks:
         yield unchanged(LOCKS + key, pending.found[key].lock)
+    for key in pending.relies_on_notes:
+        yield unchanged(NOTES + key, pending.found[key].note)
+    for key, created in pending.relies_on_creation.items():
+        yield Compare(key=prefix + key, target=Compare.CREATE, create_revision=created)
     for found, entry, key in pending.changed():
         # Do not accidentally detach a value from the lease of the session that will delete it.
         if entry is not None and key not in pending.relies_on_values:

@@ -244,6 +244,14 @@ class NodeKeys:
             await self._lease_client.revoke(current.id)
         return not alive
 
+    async def report_once(self, node: str, check_id: str, ttl_s: int, renewed: set[int]) -> None:
+        """Like `report`, unless the check's lease is among those that the request has `renewed`.
+        A retry that waited for the renewal again would invite the next conflict."""
+        current = self._leases.get((node, check_id))
+        if current is None or current.ttl_s != ttl_s or current.id not in renewed:
+            await self.report(node, check_id, ttl_s)
+            renewed.add(self.lease_of(node, check_id))
+
     async def revoke_check(self, node: str, check_id: str) -> None:
         """Revokes the lease of a TTL check that was removed or redefined.
 

@@ -155,13 +155,14 @@ class Registrar:
         await self._remove_from_others(node, service_id, check_requests)
         return stored
 
-    async def _retry_on_conflict(self, write: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_on_conflict(self, write: Callable[[set[int]], Awaitable[T]]) -> T:
         """Calls `write`, which derives a service from the view and stores it with `_put`, until no
-        other write comes between these steps."""
+        other write comes between these steps. Its argument collects the renewed leases."""
+        renewed: set[int] = set()
         for _ in range(CHANGE_ATTEMPTS):
             await self._view.settle()
             try:
-                return await write()
+                return await write(renewed)
             except EtcdError as error:
                 if error != CONTENDED:
                     raise
@@ -174,6 +175,7 @@ class Registrar:
         check_requests: Sequence[CheckRequest],
         replace_checks: bool,
         term: int,
+        renewed: set[int],
     ) -> Instance:
         """Merges a registration with the view's state and stores it. If there is a `term`, it
         stores only a new service, and only in that term."""
@@ -193,7 +195,7 @@ class Registrar:
             new = after_node_check(new, *stored_node.worst(), now_ms)
         previous = IF_TERM.set(term)
         try:
-            stored = await self._put(new, before, caught_up=not term)
+            stored = await self._put(new, before, renewed, caught_up=not term)
         finally:
             IF_TERM.reset(previous)
         if before is not None and before.name != new.name:
@@ -211,6 +213,7 @@ class Registrar:
         self,
         new: Instance,
         before: Instance | None,
+        renewed: set[int],
         moved: Collection[str] = (),
         *,
         caught_up: bool = False,
@@ -227,7 +230,7 @@ class Registrar:
         own = {each.id: each for each in definitions if each.ttl_s and each.id != heartbeat}
         try:
             for each in own.values():
-                await self._keys.report(node, each.id, each.ttl_s)
+                await self._keys.report_once(node, each.id, each.ttl_s, renewed)
             result = await self._registry.register(
                 new, persistent=not new.ttl_s, portless=True, caught_up=caught_up, only_at=revision
             )
@@ -415,11 +418,13 @@ class Registrar:
         await self._remove_from_others(node, service_id, (check_request,))
         return True
 
-    async def _add_service_check(self, node: str, service_id: str, request: CheckRequest) -> bool:
+    async def _add_service_check(
+        self, node: str, service_id: str, request: CheckRequest, renewed: set[int]
+    ) -> bool:
         entry = await self.find(node, service_id)
         if entry is not None:
             before = entry.valid_instance
-            await self._put(with_check(before, request, self._member.wall_ms()), before)
+            await self._put(with_check(before, request, self._member.wall_ms()), before, renewed)
         return entry is not None
 
     def _other_owners(
@@ -503,12 +508,12 @@ class Registrar:
                 await self._keys.revoke_check(owner.name, check_id)
             return
 
-        async def remove() -> None:
+        async def remove(renewed: set[int]) -> None:
             entry = self._registry.catalog.entry(owner.name)
             before = entry.instance if entry is not None else None
             if before is not None and any(_defines(before, each) for each in check_ids):
                 after = reduce(without_check, check_ids, before)
-                await self._put(after, before, check_ids if moved else ())
+                await self._put(after, before, renewed, check_ids if moved else ())
 
         async with self._lock(node_of(owner.valid_instance), service_id_of(owner.valid_instance)):
             await self._retry_on_conflict(remove)

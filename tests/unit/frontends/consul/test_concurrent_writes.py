@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import count, cycle
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvstore.frontends.consul import kv_store
 from kvstore.frontends.consul.limits import SWEEP_S
+from kvstore.frontends.consul.node_keys import NodeKeys
 from kvstore.frontends.consul.storage import Leases
 from kvstore.model.names import ServiceName
-from tests.unit.frontends.consul.api import ConsulClient, serving
+from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 HEARTBEAT = {"CheckID": "beat", "TTL": "1h", "Status": "passing"}
@@ -88,3 +91,56 @@ async def test_an_expiry_does_not_undo_a_later_update(
         await overtake(api, lambda: Leases(registry.node).revoke(lease), "agent/check/pass/up", key)
         await asyncio.sleep(SWEEP_S)
         assert (await api.statuses())["up"] == "passing"
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_an_unchanged_registration_outlasts_a_flapping_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The check changes whenever the registration waits for the renewal of a lease."""
+    checks = [HEARTBEAT, {**UP, "CheckID": "up"}]
+    verbs, report = cycle(("fail", "pass")), NodeKeys.report
+
+    async def flap_and_report(*args: Any, **options: Any) -> bool:
+        await api.put(f"agent/check/{next(verbs)}/beat")
+        return await report(*args, **options)
+
+    async with serving(tmp_path) as api:
+        await api.register("web", Checks=checks)
+        monkeypatch.setattr(NodeKeys, "report", flap_and_report)
+        await api.register("web", Checks=checks)
+        assert await api.statuses() == {"beat": "critical", "up": "passing"}
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_locking_conflicts_only_with_writes_that_affect_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    competing: list[str] = []
+    write, values = kv_store.write, count()
+
+    async def overtaken(*args: Any) -> int:
+        """Lets the competing requests commit first: a plain write every time, others once."""
+        with monkeypatch.context() as patch:
+            patch.setattr(kv_store, "write", write)
+            for query in competing:
+                await api.put(f"kv/k?{query}", next(values))
+        if "" not in competing:
+            competing.clear()
+        return await write(*args)
+
+    async def state_after(query: str, *others: str) -> tuple[str | None, int]:
+        competing[:] = others
+        assert (await api.request("PUT", f"kv/k?{query}")).text == "true"
+        (entry,) = await api.get("kv/k")
+        return entry.get("Session"), entry["LockIndex"]
+
+    async with serving(tmp_path) as api:
+        created = [await api.request("PUT", "session/create", {"Checks": []}) for _ in range(2)]
+        one, two = (json_of(each)["ID"] for each in created)
+        monkeypatch.setattr(kv_store, "write", overtaken)
+        assert await state_after(f"acquire={one}", "") == (one, 1)
+        assert await state_after(f"release={one}", "") == (None, 0)
+        assert await state_after(f"acquire={one}", f"acquire={two}", f"release={two}") == (one, 2)
