@@ -35,9 +35,10 @@ read it."""
 
 
 def _is_server_error(record: logging.LogRecord) -> bool:
-    """Filters out log records about malformed HTTP. Such requests get a 400, and logging them would
-    let any client flood the log."""
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+    """Filters out log records about malformed HTTP, which gets a 400, and about a disconnect before
+    `100 Continue`. Logging them would let any client flood the log."""
+    client_errors = (HttpProcessingError, aiohttp.ClientConnectionResetError)
+    return not (record.exc_info and isinstance(record.exc_info[1], client_errors))
 
 
 _LOG = logging.getLogger(__name__)

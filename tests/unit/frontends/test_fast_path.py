@@ -357,3 +357,14 @@ async def test_audited_writes_are_recorded_every_time() -> None:
     async with serving_site(audit_middleware(log, Mock())) as site:
         await site.talk([put(b"a")] * 3)
         assert (log.record.call_count, site.fast.served) == (3, 0)
+
+
+@on_loop
+async def test_a_disconnect_before_100_continue_is_not_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with serving_site() as site:
+        sock = site.connect(put(b"a", "Expect: 100-continue"))
+        sock.close()
+        await site.idle(sock)
+    assert not [each for each in caplog.records if each.name == server.__name__]
