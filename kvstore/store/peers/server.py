@@ -265,6 +265,7 @@ class InboundConnection(FramedConnection):
 
     def ended(self, reason: str) -> None:
         self._stop_timer()
+        self._reports = None  # breaks a reference cycle
         self._server.lost(self)
         for task in self._calls:
             task.cancel()
