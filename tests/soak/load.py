@@ -17,18 +17,21 @@ from typing import NamedTuple
 import dns.exception
 import dns.message
 import dns.query
+import grpc
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
 from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from benchmarks.generator.connection import ConnectionLostError
 from kvstore.client import Client, KvError
 from kvstore.client.registry import Instance
 from kvstore.frontends.dns.limits import CACHE_NAMES_MAX
+from kvstore.frontends.xds.limits import REQUEST_CACHE_SIZE
+from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.registry.limits import RECENT_DELTAS
 
 SERVICES = [f"app-{number}" for number in range(20)]
 _TIMEOUT_S = 10
 _DOMAIN = "default.svc.kv.local"
-_FILL_ADDRESS = {"address": "10.2.0.1", "ports": {"main": PORT}}
 _OUTAGE_ERRORS = (KvError, OSError, ConnectionLostError, dns.exception.Timeout)
 
 
@@ -38,6 +41,24 @@ class Ports(NamedTuple):
     grpc: int
     dns: int
     consul: int
+
+
+def fill_xds_request_cache(port: int) -> None:
+    """Sends distinct ACKs with stale nonces. They name fewer resources than those of `Load.xds`, so
+    that their eviction cannot offset a leak."""
+    names = [f"outbound|{PORT}|{service}.default.svc.cluster.local" for service in SERVICES[:2]]
+    acks = [
+        DiscoveryRequest(
+            type_url=ResourceType.ENDPOINTS, resource_names=names, response_nonce=f"0{n}"
+        )
+        for n in range(REQUEST_CACHE_SIZE)
+    ]
+    first = DiscoveryRequest(
+        type_url=ResourceType.ENDPOINTS, node=ProxylessClient(0, "fill", ()).node
+    )
+    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+        call = channel.stream_stream(ProxylessClient.path, DiscoveryRequest.SerializeToString)
+        list(call(iter([first, *acks]), timeout=60))
 
 
 class Load:
@@ -100,9 +121,11 @@ class Load:
     def _fill_caches(self) -> None:
         """Fills the first member's largest caches within six minutes. At the steady rates, that
         would take most of the run and look like a leak."""
+        fill_xds_request_cache(self._members[0].grpc)
         for number in range(RECENT_DELTAS // 2):
             with suppress(*_OUTAGE_ERRORS):
-                instance = Instance(service=f"fill-{number}", id="i", **_FILL_ADDRESS)
+                address, ports = f"10.2.{number >> 8}.{number & 255}", {"main": PORT}
+                instance = Instance(service=f"fill-{number}", id="i", address=address, ports=ports)
                 self._client.registry.register_instance(instance)
                 self._client.registry.deregister(instance.service, instance.id)
                 for each in range(2 * CACHE_NAMES_MAX // RECENT_DELTAS):
