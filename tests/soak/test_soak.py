@@ -33,12 +33,15 @@ SAMPLES = 240
 RESTARTS = 8
 FAILED_SHARE_MAX = 0.02
 """Requests that are sent to one member fail while it restarts."""
-MEMORY, DESCRIPTORS, DISK, LATENCY = "heap, MiB", "descriptors", "disk, MiB", "p99 latency, ms"
+MEMORY, DESCRIPTORS, LATENCY = "heap, MiB", "descriptors", "p99 latency, ms"
+DISK, WAL = "disk without the WAL, MiB", "WAL, segments"
 TOLERANCES = {
     MEMORY: Tolerance(3, 0.03),
     DESCRIPTORS: Tolerance(5, 0.1),
-    # Half a WAL segment. The registry's seven-day history adds about 15 MiB in half an hour.
+    # The registry's seven-day history adds about 15 MiB in half an hour.
     DISK: Tolerance(32, 0.1),
+    # The WAL gains and loses whole segments. If it were never trimmed, it would gain several.
+    WAL: Tolerance(1, 0),
     LATENCY: Tolerance(5, 0.5),
 }
 
@@ -47,6 +50,8 @@ def disk_mib(directory: Path) -> float:
     total = 0
     for parent, _, names in os.walk(directory):
         for name in names:
+            if name.endswith(".wal"):
+                continue
             with suppress(FileNotFoundError):
                 total += os.stat(f"{parent}/{name}").st_blocks * 512
     return total / 2**20
@@ -60,6 +65,7 @@ def usage(server: Server) -> dict[str, float]:
         MEMORY: int(heap_kib[1]) / 1024,
         DESCRIPTORS: len(os.listdir(process / "fd")),
         DISK: disk_mib(server.data_dir),
+        WAL: len(list(server.data_dir.glob("member/wal/*.wal"))),
     }
 
 
