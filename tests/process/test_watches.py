@@ -125,6 +125,9 @@ def history(rpc: Rpc, prefix: str, first: int, last: int) -> list[tuple[int, byt
 
 def test_two_hundred_watchers_on_one_stream(cluster: Cluster, leader: Server) -> None:
     for server in cluster.servers:
+        # A watch starts at the member's own revision, so let it apply the previous round's put.
+        with Rpc(server.endpoint) as own:
+            own.get("many/42")
         with channel(server) as connection, Rpc(leader.endpoint) as rpc:
             client = Client(connection)
             stream = client.watch_stream()
