@@ -37,7 +37,7 @@ COMPILED = {
     "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
     "kvstore/store/watch": "events hub index ranges",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
-    "lease_clock lease_deadlines log_memory loop lost_leader member peer_rpc proposals read_index "
+    "lease_deadlines lease_stalls log_memory loop lost_leader member peer_rpc proposals read_index "
     "read_queue renewal_batches stages threads deferred_replication work",
     "kvstore/store/peers": "connection dialer channel link network outbox server "
     "snapshot_transfer window wire",

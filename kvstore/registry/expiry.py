@@ -15,7 +15,8 @@ Invariants:
    at most one of them. All due instances are collected before the first is written.
 5. Before an instance is removed, the lessor stops renewing its lease, so a successful renewal is
    never followed by that removal.
-6. Deadlines use the lease clock, which stops while the leader cannot process heartbeats.
+6. Like a lease, an instance outlives its deadlines by the leader's longest stall since its last
+   heartbeat.
 
 An operator ends self-preservation through its record: deleting it lifts the hold, and setting
 "state": "confirmed" confirms that the instances are gone.
@@ -79,7 +80,7 @@ class ExpiryManager:
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
         self._catalog = catalog
-        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S)
+        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, node.longest_stall_s)
         self._names: dict[int, InstanceName] = {}
         self._services: dict[ServiceName, _TrackedService] = {}
         self._active: dict[ServiceName, None] = {}
@@ -142,8 +143,7 @@ class ExpiryManager:
         return lease in self._liveness
 
     def _now(self) -> float:
-        """Returns the time on the lease clock, which all deadlines use."""
-        return self._node.lease_clock()
+        return self._node.clock()
 
     # ---- tracking ------------------------------------------------------------------------
 

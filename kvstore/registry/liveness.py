@@ -10,7 +10,7 @@ Instances are identified by their lease IDs.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
@@ -53,6 +53,7 @@ class _LeaseState:
         self.silent = tracked.silent
         self.held = False
         self.last = now
+        """The time of the last heartbeat, or of the last decision to postpone the removal."""
         self.remove_at = now + tracked.ttl_s + tracked.grace_s
         """Meaningful only after a missed heartbeat."""
         self.at = 0.0
@@ -65,8 +66,16 @@ class _LeaseState:
 class Liveness:
     """Deadlines of all tracked leases, in seconds on the leader's clock."""
 
-    def __init__(self, margin_s: float = 0.0) -> None:
-        """`margin_s` allows for the time that a punctual heartbeat takes to reach this table."""
+    def __init__(
+        self,
+        margin_s: float = 0.0,
+        longest_stall_s: Callable[[float, float], float] = lambda _since, _now: 0.0,
+    ) -> None:
+        """`margin_s` allows for the time that a punctual heartbeat takes to reach this table.
+
+        `longest_stall_s(last heartbeat, now)` is the time by which a deadline is postponed.
+        """
+        self._longest_stall_s = longest_stall_s
         self._margin_s = margin_s
         self._states: dict[int, _LeaseState] = {}
         self._heap: list[tuple[float, int]] = []
@@ -146,6 +155,7 @@ class Liveness:
             state = self._states.get(lease)
             if state is not None and state.held:
                 state.held = False
+                state.last = now
                 if removed:
                     state.remove_at = now + CONFIRMED_REMOVAL_DELAY_S
                 else:
@@ -169,8 +179,9 @@ class Liveness:
             if state is None or state.at != at:
                 continue
             state.at = 0.0
-            if state.deadline(self._margin_s) > now:
-                self._push(state, state.deadline(self._margin_s))
+            deadline = state.deadline(self._margin_s) + self._longest_stall_s(state.last, now)
+            if deadline > now:
+                self._push(state, deadline)
             elif not state.silent:
                 state.silent = True
                 state.remove_at = state.last + state.ttl_s + state.grace_s
@@ -178,6 +189,7 @@ class Liveness:
                 self._push(state, state.remove_at)
             elif not state.held:
                 overdue.append(lease)
+                state.last = now
                 state.remove_at = now + REMOVAL_RETRY_S
                 self._push(state, state.remove_at)
             # A held lease gets a new heap record from `release` or its next heartbeat.

@@ -25,6 +25,7 @@ from kvstore.registry.self_preservation import SelfPreservation
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.join_check import JoinChecker
+from kvstore.store.node.lease_stalls import StallHistory
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.node import Node
@@ -266,8 +267,8 @@ def _expires_by_wall_clock() -> Patches:
 
     def by_the_wall(self: Any) -> None:
         wall_s = self._node.wall_ms() / 1000
-        self.__dict__.setdefault("_apart_s", self._node.lease_clock() - wall_s)
-        with patch.object(self._node, "lease_clock", lambda: wall_s + self._apart_s):
+        self.__dict__.setdefault("_apart_s", self._node.clock() - wall_s)
+        with patch.object(self._node, "clock", lambda: wall_s + self._apart_s):
             tick(self)
 
     return [patch.object(ExpiryManager, "_tick", by_the_wall)]
@@ -279,8 +280,8 @@ def _new_leaders_do_not_renew() -> Patches:
 
     def long_silent(self: Any, entry: InstanceEntry) -> None:
         lived_s = entry.instance.ttl_s if self._preparing and entry.instance is not None else 0
-        now = self._node.lease_clock() - lived_s
-        with patch.object(self._node, "lease_clock", lambda: now):
+        now = self._node.clock() - lived_s
+        with patch.object(self._node, "clock", lambda: now):
             track(self, entry)
 
     return [patch.object(ExpiryManager, "_track", long_silent)]
@@ -430,7 +431,7 @@ def _always_obeys_force() -> Patches:
 @_mutant("M39", "a lease counts down while its renewal waits for the leader to apply", "stalls")
 def _renewals_wait_unprotected() -> Patches:
     return [
-        patch("kvstore.store.node.lease_clock.LeaseClock.at", lambda self, now: now),
+        patch.object(StallHistory, "longest_since", lambda *_: 0.0),
         patch("kvstore.store.node.lease_deadlines.Lessor.received", lambda *_: None),
     ]
 

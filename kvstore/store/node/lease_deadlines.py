@@ -23,7 +23,7 @@ from typing import Final
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_clock import LeaseClock
+from kvstore.store.node.lease_stalls import StallHistory
 from kvstore.store.node.limits import (
     LEASE_EXPIRIES_PER_S,
     LEASE_EXPIRY_RETRY_S,
@@ -46,18 +46,18 @@ def minimum_ttl_s(election_ticks: int, tick_ms: int) -> int:
 class Lessor:
     """The deadlines of all leases. Empty unless this member is the leader.
 
-    `now` is always the member's monotonic time. Deadlines are stored in the time of `clock`, which
-    stops while the leader is stalled. `exists` checks whether a lease is still in the state
-    machine, so a revocation needs no notification other than `revoked`.
+    `now` is always the member's monotonic time. A lease outlives its deadline by the longest of
+    `stalls` since its last renewal. `exists` checks whether a lease is still in the state machine,
+    so a revocation needs no notification other than `revoked`.
     """
 
     def __init__(
         self,
         exists: Callable[[int], bool],
         election_timeout_s: float,
-        clock: LeaseClock | None = None,
+        stalls: StallHistory | None = None,
     ) -> None:
-        self._clock = clock or LeaseClock()
+        self._stalls = stalls or StallHistory()
         self._exists = exists
         self._extension_s = election_timeout_s
         self._primary = False
@@ -69,7 +69,7 @@ class Lessor:
         self._allowance = 0.0
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
-        """Called with the renewed lease IDs and the lease time."""
+        """Called with the renewed lease IDs and the time."""
         self.held: Callable[[int], bool] | None = None
         """Called when a lease's deadline has passed. The lease stays alive while it returns
         True."""
@@ -87,7 +87,7 @@ class Lessor:
         timeout."""
         self.demote()
         self._primary = True
-        now = self._last_due = self._clock.at(now)
+        self._last_due = now
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
             self._deadlines[lease_id] = now + ttl_s + self._extension_s
@@ -115,7 +115,7 @@ class Lessor:
         if not self._primary:
             return
         tracked = lease_id in self._deadlines
-        deadline = self._clock.at(now) + ttl_s + (self._extension_s if inherited else 0.0)
+        deadline = now + ttl_s + (self._extension_s if inherited else 0.0)
         self._ttls[lease_id] = ttl_s
         self._deadlines[lease_id] = deadline
         if not tracked:
@@ -148,7 +148,6 @@ class Lessor:
 
     def extend(self, lease_id: int, now: float) -> int:
         """Resets a lease to its full TTL and returns the TTL, or 0 if it is unknown or expired."""
-        now = self._clock.at(now)
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is None or not self._exists(lease_id) or self._is_over(lease_id, now):
             return 0
@@ -162,7 +161,6 @@ class Lessor:
 
         Extending a lease is always safe; only confirming it to the client needs a quorum.
         """
-        now = self._clock.at(now)
         ttls = self._ttls
         live = [each for each in lease_ids if each in ttls and not self._is_over(each, now)]
         for lease_id in live:
@@ -178,7 +176,6 @@ class Lessor:
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
             return
-        now = self._clock.at(now)
         ttls = [0] * len(lease_ids)
         renewed: list[int] = []
         expiring_ids: list[int] = []
@@ -215,21 +212,26 @@ class Lessor:
         """Returns whether it is too late to renew a lease."""
         if lease_id in self._expiring:
             return True
-        if self._deadlines[lease_id] > now:
+        if self._deadlines[lease_id] > now or self._expires_at(lease_id, now) > now:
             return False
         return self.held is None or not self.held(lease_id)
 
+    def _expires_at(self, lease_id: int, now: float) -> float:
+        """Returns a lease's deadline, postponed by the longest stall since its last renewal."""
+        deadline = self._deadlines[lease_id]
+        return deadline + self._stalls.longest_since(deadline - self._ttls[lease_id], now)
+
     def expiring(self, lease_ids: Iterable[int], now: float) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
-        now = self._clock.at(now)
         for lease_id in lease_ids:
             if lease_id in self._deadlines:
                 self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
 
     def remaining_s(self, lease_id: int, now: float) -> float | None:
         """Returns a lease's remaining seconds (at least 0), or None if it is unknown."""
-        deadline = self._deadlines.get(lease_id)
-        return None if deadline is None else max(0.0, deadline - self._clock.at(now))
+        if lease_id not in self._deadlines:
+            return None
+        return max(0.0, self._expires_at(lease_id, now) - now)
 
     def due(self, now: float) -> list[int]:
         """Returns the leases whose expiry should be proposed now. Called on every tick.
@@ -237,7 +239,6 @@ class Lessor:
         Expiry is limited to LEASE_EXPIRIES_PER_S and MAX_LEASE_BATCH per call, so that a mass
         expiry does not starve other writes. An expiry that is not applied is retried.
         """
-        now = self._clock.at(now)
         elapsed = now - self._last_due
         self._last_due = now
         self._allowance = min(
@@ -250,13 +251,12 @@ class Lessor:
                 break
             examined += 1
             _, lease_id = heapq.heappop(self._heap)
-            deadline = self._deadlines.get(lease_id)
-            if deadline is None:
+            if lease_id not in self._deadlines:
                 continue
             if not self._exists(lease_id):
                 self.revoked(lease_id)
                 continue
-            retry_at = self._expiring.get(lease_id, deadline)
+            retry_at = self._expiring.get(lease_id) or self._expires_at(lease_id, now)
             if retry_at > now:
                 heapq.heappush(self._heap, (retry_at, lease_id))
                 continue

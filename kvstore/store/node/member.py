@@ -43,8 +43,8 @@ from kvstore.errors import (
 )
 from kvstore.store.node.applier import Applier
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_clock import LeaseClock
 from kvstore.store.node.lease_deadlines import Lessor
+from kvstore.store.node.lease_stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.log_memory import LogMemory
 from kvstore.store.node.lost_leader import LostLeaderDetector
@@ -106,9 +106,9 @@ class MemberCore:
         self.clock = clock
         self.hard_state = hard_state
         self.proposals = Proposals(request_ids, timing.request_s)
-        self.lease_clock = LeaseClock(timing.tick_s)
+        self.stalls = StallHistory(timing.tick_s)
         self.lessor = Lessor(
-            lambda id_: id_ in self.applier.machine.leases, timing.election_s, self.lease_clock
+            lambda id_: id_ in self.applier.machine.leases, timing.election_s, self.stalls
         )
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
@@ -364,17 +364,22 @@ class MemberCore:
         for pending in self.proposals.expired(now):
             self.failed_proposals += 1
             pending.done(None, self._timeout_error(pending))
-        self.rounds.tick(now, has_leader=self.leader_id != NO_NODE)
+        self.rounds.tick(now, has_leader=self.leader_id != NO_NODE, is_leader=self.is_leader)
         self.applier.tick()
-        commit, applied = self.raft.commit_index, self.applier.applied_index
-        self.lease_clock.tick(now, commit, applied, self.rounds.unconfirmed_since)
         if self.lessor.primary:
-            due = self.lessor.due(now)
-            if due:
-                request_id = self.proposals.new_id()
-                payload = expiry_payload(self.term, due, int(self._wall_s() * 1000))
-                data = encode(CommandKind.LEASE_EXPIRE, request_id, payload)
-                self.proposals.enqueue(request_id, data)
+            self._tick_leases(now)
+
+    def _tick_leases(self, now: float) -> None:
+        """Samples the leader's progress, and proposes the expiries that are due."""
+        # A renewal's permission check waits while reads are paused, even if nothing is committed.
+        applied = -1 if self.jobs.paused else self.applier.applied_index
+        self.stalls.tick(now, self.raft.commit_index, applied, self.rounds.waiting_since)
+        due = self.lessor.due(now)
+        if due:
+            request_id = self.proposals.new_id()
+            payload = expiry_payload(self.term, due, int(self._wall_s() * 1000))
+            data = encode(CommandKind.LEASE_EXPIRE, request_id, payload)
+            self.proposals.enqueue(request_id, data)
 
     def persisted(self, persist: Persist) -> None:
         """Reports that the in-flight persist is durable."""
@@ -569,6 +574,7 @@ class MemberCore:
             self.rounds.leader_changed()
         if self.is_leader and not was_leader:
             _LOG.info("became leader in term %d", self.term)
+            self.stalls.reset(now)
             leases = self.machine.leases
             self.lessor.promote(((id_, lease.ttl_s) for id_, lease in leases.items()), now)
             self.on_leadership(True)

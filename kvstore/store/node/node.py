@@ -279,10 +279,9 @@ class Node:
         """Returns the member's monotonic time in seconds."""
         return self.running.core.clock()
 
-    def lease_clock(self) -> float:
-        """Returns the lease time in seconds, which stops while this member is stalled."""
-        core = self.running.core
-        return core.lease_clock.at(core.clock())
+    def longest_stall_s(self, since: float, now: float) -> float:
+        """Returns this leader's longest stall between two `clock` times (see `lease_stalls`)."""
+        return self.running.core.stalls.longest_since(since, now)
 
     def wall_ms(self) -> int:
         """Returns Unix time in milliseconds. For display only, never for deadlines."""

@@ -19,8 +19,6 @@ from kvstore.store.node.limits import MAX_WAITING_READS, READ_RETRY_S
 
 __all__ = ("ReadRounds",)
 
-_MAX_LATENCY_S: Final = 1.0
-"""The round duration beyond which the rest is always a stall: half the default minimum TTL."""
 _LONG_AGO_S: Final = 1e9
 
 
@@ -46,8 +44,6 @@ class _Round:
         self.contexts: set[int] = set()
         self.latest = 0
         self.sent = 0.0
-        self.age_s = 0.0
-        """The time that the round had been in flight at the last tick."""
 
 
 class ReadRounds:
@@ -70,16 +66,13 @@ class ReadRounds:
         self._new_id = new_id
         self._wall_s = wall_s
         self._confirmed_wall = 0.0
-        self._last_round_s = 0.0
-        self._latency_s = 0.0
-        """The shorter of the last two rounds, so that a single stall does not raise it."""
         self._arrived: list[_WaitingRead] = []
         self._round: _Round | None = None
         self._confirmed: deque[tuple[int, list[_WaitingRead]]] = deque()
         self.confirmed_at = -_LONG_AGO_S
         """The start time of the last round that confirmed the current leader."""
         self.slow = 0
-        """The number of retried attempts and timed-out rounds."""
+        """The number of overdue attempts and timed-out rounds."""
         self.failed = 0
         """The number of rounds that failed."""
 
@@ -89,13 +82,12 @@ class ReadRounds:
         return bool(self._confirmed)
 
     @property
-    def unconfirmed_since(self) -> float:
-        """The expected completion time of the round in flight, or infinity if there is none.
-
-        It accounts for the recent latency, because steady latency is not a stall and must not
-        prolong leases.
-        """
-        return math.inf if self._round is None else self._round.began + self._latency_s
+    def waiting_since(self) -> float:
+        """The arrival time of the oldest waiting read, or infinity if there is none."""
+        if self._confirmed:
+            return self._confirmed[0][1][0].arrived
+        reads = self._arrived if self._round is None else self._round.reads
+        return reads[0].arrived if reads else math.inf
 
     def confirmed_within(self, seconds: float, now: float) -> bool:
         """Returns whether a round that started in the last `seconds` has confirmed the leader.
@@ -142,8 +134,6 @@ class ReadRounds:
         self._round = None
         self.confirmed_at = current.began
         self._confirmed_wall = current.began_wall
-        self._latency_s = min(self._last_round_s, current.age_s, _MAX_LATENCY_S)
-        self._last_round_s = current.age_s
         later = [read for read in current.reads if read.applied]
         if later:
             self._confirmed.append((index, later))
@@ -152,19 +142,23 @@ class ReadRounds:
                 if not read.applied:
                     read.ready(None)
 
-    def tick(self, now: float, *, has_leader: bool) -> None:
-        """Retries a lost round, and fails the reads that have timed out."""
+    def tick(self, now: float, *, has_leader: bool, is_leader: bool = False) -> None:
+        """Retries a lost round, and fails the reads that have timed out.
+
+        A leader's heartbeats repeat its round, and another attempt would delay the next one.
+        """
         limit = now - self._timeout_s
         current = self._round
         if current is not None:
-            current.age_s = now - current.began
             if current.reads[0].arrived <= limit:
                 self._round = None
                 self.slow += 1
                 self._fail(current.reads, TIMEOUT)
             elif has_leader and now - current.sent >= READ_RETRY_S:
                 self.slow += 1
-                self._attempt(current, now)
+                current.sent = now
+                if not is_leader:
+                    self._attempt(current, now)
         if self._arrived and self._arrived[0].arrived <= limit:
             late = [read for read in self._arrived if read.arrived <= limit]
             self._arrived = self._arrived[len(late) :]
@@ -188,7 +182,6 @@ class ReadRounds:
     def leader_changed(self) -> None:
         """Fails the round in flight with a retryable error after a leader change."""
         self.confirmed_at = -_LONG_AGO_S
-        self._last_round_s = self._latency_s = 0.0
         current, self._round = self._round, None
         if current is not None:
             self._fail(current.reads, LEADER_CHANGED)
