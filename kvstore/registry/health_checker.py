@@ -386,7 +386,8 @@ class HealthChecker:
         for start in range(0, max(len(due), len(own)), size):
             chunk = due[start : start + size]
             leases = own + [assignment.lease for assignment in chunk]
-            self._node.renew_leases(leases, partial(self._renewed, bool(own), chunk), True)
+            done = partial(self._renewed, bool(own), chunk)
+            self._node.renew_leases(leases, done, permitted=True, wait=False)
             own = []
 
     def _renewed(

@@ -165,7 +165,8 @@ class ZooKeeperServer:
         for start in range(0, len(due) if self._node.leader_id else 0, MAX_RENEWALS_PER_CALL):
             chunk = due[start : start + MAX_RENEWALS_PER_CALL]
             ids = [session.id for session in chunk]
-            self._node.renew_leases(ids, partial(self._renewed, chunk, now), permitted=True)
+            done = partial(self._renewed, chunk, now)
+            self._node.renew_leases(ids, done, permitted=True, wait=False)
 
     def _check(self, session: Session, now: float) -> bool:
         """Closes a connection that has timed out. Returns whether its lease needs a renewal."""
@@ -192,7 +193,7 @@ class ZooKeeperServer:
         if ttls is None:
             return  # The next tick retries.
         for session, ttl in zip(sessions, ttls, strict=True):
-            if ttl and sent_at > session.renewed_at:
+            if ttl > 0 and sent_at > session.renewed_at:
                 session.renewed_at = sent_at
                 session.renewal_due_at = session.active_at if session.active_at > sent_at else None
             elif not ttl and not session.closing:

@@ -8,6 +8,7 @@ yet that authentication is enabled, and would skip the check. A forwarded keep-a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 from kvstore import errors
@@ -20,6 +21,7 @@ from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.peer_rpc import (
     MALFORMED_RESPONSE,
+    NO_WAIT,
     RENEW,
     RENEW_PERMITTED,
     TIMES,
@@ -155,11 +157,16 @@ class LeaseCalls:
             self._loop.wake()
 
     def renew(
-        self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False
+        self,
+        lease_ids: Sequence[int],
+        done: Done[list[int]],
+        permitted: bool = False,
+        wait: bool = True,
     ) -> None:
         """Renews many leases with a single leadership confirmation or RPC to the leader.
 
-        `done` receives their TTLs, with 0 for each lease that does not exist.
+        `done` receives their TTLs, with 0 for each lease that does not exist. A caller that renews
+        for several clients passes `wait=False`, and repeats the renewals that are DEFERRED.
         """
         if (error := self._rejection) is not None:
             done(None, error)
@@ -168,14 +175,16 @@ class LeaseCalls:
         elif len(lease_ids) > MAX_RENEWALS_PER_CALL:
             done(None, errors.REQUEST_TOO_LARGE)
         elif self._core.is_leader:
-            self._renew_here(lease_ids, done, permitted)
+            self._renew_here(lease_ids, done, permitted, wait)
         else:
-            self._calls.renew_many(lease_ids, done, self._method(permitted))
+            self._calls.renew_many(lease_ids, done, self._method(permitted), wait)
 
-    def _renew_here(self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool) -> None:
+    def _renew_here(
+        self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool, wait: bool
+    ) -> None:
         if not (permitted or self._auth_disabled):
-            self._renew_unchecked(done, lambda: self._renew_here(lease_ids, done, True))
-        elif self._core.renew_many(lease_ids, done):
+            self._renew_unchecked(done, lambda: self._renew_here(lease_ids, done, True, wait))
+        elif self._core.renew_many(lease_ids, done, wait):
             self._loop.wake()
         else:
             self._reconfirm_early()
@@ -208,24 +217,25 @@ class LeaseCalls:
             return LeaseTimes(-1, 0, [])
         return LeaseTimes(int(remaining), lease.ttl_s, attached)
 
-    async def _own_renewals(self, lease_ids: list[int], permitted: bool) -> list[int]:
+    async def _own_renewals(self, permitted: bool, wait: bool, request: Any) -> list[int]:
         """Serves a follower's batch of keep-alives on the leader, and returns their TTLs."""
+        lease_ids = integers_of(request)
         if not self._core.is_leader:
             raise errors.NOT_PRIMARY_LESSOR
         if not lease_ids:
             return []
-        return await awaited(lambda done: self._renew_here(lease_ids, done, permitted))
+        return await awaited(lambda done: self._renew_here(lease_ids, done, permitted, wait))
 
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
 
-        async def renewals(request: Any) -> Any:
-            return await self._own_renewals(integers_of(request), False)
-
-        async def permitted(request: Any) -> Any:
-            return await self._own_renewals(integers_of(request), True)
-
         async def times(request: Any) -> Any:
             return list(await self._own_times(*integer_and_flag_of(request)))
 
-        return {RENEW: renewals, RENEW_PERMITTED: permitted, TIMES: times}
+        return {
+            RENEW: partial(self._own_renewals, False, True),
+            RENEW + NO_WAIT: partial(self._own_renewals, False, False),
+            RENEW_PERMITTED: partial(self._own_renewals, True, True),
+            RENEW_PERMITTED + NO_WAIT: partial(self._own_renewals, True, False),
+            TIMES: times,
+        }

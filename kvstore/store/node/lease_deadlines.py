@@ -19,6 +19,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
@@ -32,7 +33,10 @@ from kvstore.store.node.limits import (
     MAX_LEASES_PER_TICK,
 )
 
-__all__ = ("Lessor", "minimum_ttl_s")
+__all__ = ("DEFERRED", "Lessor", "minimum_ttl_s")
+
+DEFERRED: Final = -1
+"""In place of a TTL: the result depends on a log entry that is not applied yet. Renew again."""
 
 _HEAP_SLACK: Final = 1_024
 """The number of stale heap records tolerated before the heap is rebuilt."""
@@ -66,6 +70,9 @@ class Lessor:
         self._heap: list[tuple[float, int]] = []
         self._expiring: dict[int, float] = {}
         self._waiting: dict[int, list[Done[int]]] = {}
+        """The renewals that wait for a log entry about their lease."""
+        self._urgent: list[int] = []
+        """Expired leases that a renewal waits for, and whose expiry is not proposed yet."""
         self._allowance = 0.0
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
@@ -106,6 +113,7 @@ class Lessor:
         self._deadlines.clear()
         self._heap.clear()
         self._expiring.clear()
+        self._urgent.clear()
         for callbacks in waiting.values():
             for done in callbacks:
                 done(None, NOT_PRIMARY_LESSOR)
@@ -142,9 +150,16 @@ class Lessor:
             return
         ttl_s = self.extend(lease_id, now)
         if not ttl_s and lease_id in self._ttls and self._exists(lease_id):
-            self._waiting.setdefault(lease_id, []).append(done)
+            self._defer(lease_id, now).append(done)
         else:
             done(ttl_s, None)
+
+    def _defer(self, lease_id: int, now: float) -> list[Done[int]]:
+        """Requests the entry that a lease's renewals wait for, and returns their callbacks."""
+        if lease_id not in self._expiring:
+            self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
+            self._urgent.append(lease_id)
+        return self._waiting.setdefault(lease_id, [])
 
     def extend(self, lease_id: int, now: float) -> int:
         """Resets a lease to its full TTL and returns the TTL, or 0 if it is unknown or expired."""
@@ -168,45 +183,51 @@ class Lessor:
         if live and self.on_renewed is not None:
             self.on_renewed(live, now)
 
-    def renew_many(self, lease_ids: Sequence[int], now: float, done: Done[list[int]]) -> None:
+    def renew_many(
+        self, lease_ids: Sequence[int], now: float, done: Done[list[int]], wait: bool = True
+    ) -> None:
         """Like `renew` for many leases, calling `done` once with the list of their TTLs.
 
-        If any of them is expiring, `done` is called after its revocation.
+        Without `wait`, a renewal that `renew` would delay has the result DEFERRED instead, so that
+        it does not hold up the others.
         """
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
             return
         ttls = [0] * len(lease_ids)
         renewed: list[int] = []
-        expiring_ids: list[int] = []
+        deferred: list[int] = []
         table, deadlines = self._ttls, self._deadlines
         for position, lease_id in enumerate(lease_ids):
             ttl_s = table.get(lease_id)
             if ttl_s is None or not self._exists(lease_id):
                 continue
             if self._is_over(lease_id, now):
-                expiring_ids.append(lease_id)
+                ttls[position] = DEFERRED
+                deferred.append(position)
                 continue
             deadlines[lease_id] = now + ttl_s
             ttls[position] = ttl_s
             renewed.append(lease_id)
         if renewed and self.on_renewed is not None:
             self.on_renewed(renewed, now)
-        if not expiring_ids:
-            done(ttls, None)
-            return
-        missing = len(expiring_ids)
+        missing = len(deferred) if wait else 0
         failure: EtcdError | None = None
 
-        def on_revoked(_ttl: int | None, error: EtcdError | None) -> None:
+        def on_result(position: int, ttl_s: int | None, error: EtcdError | None) -> None:
             nonlocal missing, failure
             missing -= 1
+            ttls[position] = ttl_s or 0
             failure = failure or error
             if not missing:
                 done(None if failure else ttls, failure)
 
-        for lease_id in expiring_ids:
-            self._waiting.setdefault(lease_id, []).append(on_revoked)
+        for position in deferred:
+            callbacks = self._defer(lease_ids[position], now)
+            if wait:
+                callbacks.append(partial(on_result, position))
+        if not missing:
+            done(ttls, None)
 
     def _is_over(self, lease_id: int, now: float) -> bool:
         """Returns whether it is too late to renew a lease."""
@@ -237,16 +258,20 @@ class Lessor:
         """Returns the leases whose expiry should be proposed now. Called on every tick.
 
         Expiry is limited to LEASE_EXPIRIES_PER_S and MAX_LEASE_BATCH per call, so that a mass
-        expiry does not starve other writes. An expiry that is not applied is retried.
+        expiry does not starve other writes. Leases that a renewal waits for come first and are
+        exempt from the rate. An expiry that is not applied is retried.
         """
         elapsed = now - self._last_due
         self._last_due = now
         self._allowance = min(
             float(MAX_LEASE_BATCH), self._allowance + elapsed * LEASE_EXPIRIES_PER_S
         )
+        urgent = [each for each in self._urgent[:MAX_LEASE_BATCH] if each in self._expiring]
+        del self._urgent[:MAX_LEASE_BATCH]
         batch: list[int] = []
+        batch_max = min(int(self._allowance), MAX_LEASE_BATCH - len(urgent))
         examined = 0
-        while self._heap and self._heap[0][0] <= now and len(batch) < int(self._allowance):
+        while self._heap and self._heap[0][0] <= now and len(batch) < batch_max:
             if examined == MAX_LEASES_PER_TICK:
                 break
             examined += 1
@@ -267,4 +292,4 @@ class Lessor:
             heapq.heappush(self._heap, (now + LEASE_EXPIRY_RETRY_S, lease_id))
             batch.append(lease_id)
         self._allowance -= len(batch)
-        return batch
+        return urgent + batch

@@ -298,18 +298,20 @@ class MemberCore:
         if renewals:
             self.renew_leases(renewals)
 
-    def renew_many(self, lease_ids: Sequence[int], done: Done[list[int]]) -> bool:
-        """Renews many leases, and passes their TTLs (0 if not found) to `done`."""
+    def renew_many(
+        self, lease_ids: Sequence[int], done: Done[list[int]], wait: bool = True
+    ) -> bool:
+        """Renews many leases, and passes their TTLs to `done` (see `Lessor.renew_many`)."""
         now = self.clock()
         if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
-            self.lessor.renew_many(lease_ids, now, done)
+            self.lessor.renew_many(lease_ids, now, done, wait)
             return False
 
         def ready(error: EtcdError | None) -> None:
             if error is not None:
                 done(None, error)
             else:
-                self.lessor.renew_many(lease_ids, self.clock(), done)
+                self.lessor.renew_many(lease_ids, self.clock(), done, wait)
 
         self.lessor.received(lease_ids, now)
         self.confirm(ready, applied=self._must_be_up_to_date(lease_ids))

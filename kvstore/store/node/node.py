@@ -525,10 +525,14 @@ class Node:
         return self._leases.try_renew(lease_id)
 
     def renew_leases(
-        self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False
+        self,
+        lease_ids: Sequence[int],
+        done: Done[list[int]],
+        permitted: bool = False,
+        wait: bool = True,
     ) -> None:
-        """Renews up to MAX_RENEWALS_PER_CALL leases. `done` receives their TTLs (0: not found)."""
-        self._leases.renew(lease_ids, done, permitted)
+        """Renews up to MAX_RENEWALS_PER_CALL leases (see `LeaseCalls.renew`)."""
+        self._leases.renew(lease_ids, done, permitted, wait)
 
     def expiring(self, lease_ids: Sequence[int]) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""

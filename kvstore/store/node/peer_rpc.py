@@ -4,7 +4,8 @@ Only the leader tracks lease deadlines and learner progress, so followers forwar
 it. A request is a method name and a msgpack payload. A response is [True, value], or [False, code,
 message] for an EtcdError.
 
-Keep-alives that arrive in the same loop iteration are forwarded in one RPC.
+Keep-alives that arrive in the same loop iteration are forwarded in one RPC. Those that the leader
+defers are forwarded again on their own, so that the others do not wait for them.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -29,6 +31,7 @@ from kvstore.errors import (
     detach,
 )
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.lease_deadlines import DEFERRED
 from kvstore.store.node.limits import (
     LEASE_FORWARD_RETRY_S,
     MAX_LEASE_BATCH,
@@ -42,6 +45,7 @@ __all__ = (
     "DISK_HANGS",
     "DISK_SHORT",
     "HASH_SPAN",
+    "NO_WAIT",
     "PROMOTE",
     "RENEW",
     "RENEW_PERMITTED",
@@ -62,6 +66,8 @@ _LOG = logging.getLogger(__name__)
 RENEW = "lease_renew"
 RENEW_PERMITTED = "lease_renew_permitted"
 """Like RENEW, for a client whose permissions the forwarding member has already checked."""
+NO_WAIT = "_no_wait"
+"""The suffix of both methods' variants that return DEFERRED instead of waiting for a log entry."""
 TIMES = "lease_times"
 PROMOTE = "member_promote"
 HASH_SPAN = "hash_span"
@@ -228,46 +234,60 @@ class PeerRpcClient:
         while waiting:
             lease_ids = list(waiting)[:MAX_LEASE_BATCH]
             batch = {lease_id: waiting.pop(lease_id) for lease_id in lease_ids}
-            task = asyncio.get_running_loop().create_task(self._renew(batch, method))
-            self._sending[task] = None
-            task.add_done_callback(lambda done: self._sending.pop(done, None))
+            self._forward_batch(batch, method, wait=len(batch) == 1)
 
-    async def _renew(self, batch: dict[int, list[Done[int]]], method: str) -> None:
-        try:
-            ttls = await self.call_leader(method, list(batch))
-            if type(ttls) is not list or len(ttls) != len(batch):
-                raise MALFORMED_RESPONSE
-        except EtcdError as error:
-            detach(error)
-            for callbacks in batch.values():
-                for done in callbacks:
-                    done(None, error)
-            return
-        for callbacks, ttl in zip(batch.values(), ttls, strict=True):
+    def _forward_batch(self, batch: dict[int, list[Done[int]]], method: str, wait: bool) -> None:
+        self.renew_many(list(batch), partial(self._forwarded, batch, method), method, wait)
+
+    def _forwarded(
+        self,
+        batch: dict[int, list[Done[int]]],
+        method: str,
+        ttls: list[int] | None,
+        error: EtcdError | None,
+    ) -> None:
+        deferred: dict[int, list[Done[int]]] = {}
+        for position, (lease_id, callbacks) in enumerate(batch.items()):
+            ttl_s = None if ttls is None else ttls[position]
+            if ttl_s == DEFERRED:
+                deferred[lease_id] = callbacks
+                continue
             for done in callbacks:
-                done(ttl, None)
+                done(ttl_s, error)
+        if deferred:
+            self._forward_batch(deferred, method, wait=True)
 
     def renew_many(
-        self, lease_ids: Sequence[int], done: Done[list[int]], method: str = RENEW
+        self,
+        lease_ids: Sequence[int],
+        done: Done[list[int]],
+        method: str = RENEW,
+        wait: bool = True,
     ) -> None:
         """Forwards several renewals in one RPC. `done` receives the list of their TTLs."""
-
-        async def forward() -> None:
-            try:
-                ttls = await self.call_leader(method, list(lease_ids))
-                if type(ttls) is not list or len(ttls) != len(lease_ids):
-                    raise MALFORMED_RESPONSE
-            except EtcdError as error:
-                done(None, error)
-            else:
-                done(ttls, None)
-
         if len(self._sending) >= MAX_WAITING_READS:
             done(None, TOO_MANY_REQUESTS)
             return
-        task = asyncio.get_running_loop().create_task(forward())
+        renewal = self._renew(list(lease_ids), done, method, wait)
+        task = asyncio.get_running_loop().create_task(renewal)
         self._sending[task] = None
         task.add_done_callback(lambda done: self._sending.pop(done, None))
+
+    async def _renew(
+        self, lease_ids: list[int], done: Done[list[int]], method: str, wait: bool
+    ) -> None:
+        try:
+            ttls = await self.call_leader(method if wait else method + NO_WAIT, lease_ids)
+            if type(ttls) is not list or len(ttls) != len(lease_ids):
+                raise MALFORMED_RESPONSE
+        except EtcdError as error:
+            detach(error)
+            if error.code is Code.UNIMPLEMENTED and not wait:
+                self.renew_many(lease_ids, done, method)  # An older leader always waits.
+            else:
+                done(None, error)
+        else:
+            done(ttls, None)
 
     def close(self) -> None:
         """Cancels the RPCs in flight and drops the queued renewals."""

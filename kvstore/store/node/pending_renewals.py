@@ -144,4 +144,4 @@ class PendingRenewals:
         # The IDs come from clients unvalidated, and one that is out of range cannot be looked up.
         valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
         permitted = await self._users.renewable(principal, valid)
-        await awaited(partial(self._leases.renew, permitted, permitted=True))
+        await awaited(partial(self._leases.renew, permitted, permitted=True, wait=False))

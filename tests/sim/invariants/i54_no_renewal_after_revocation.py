@@ -58,14 +58,14 @@ class NoRenewalAfterRevocation(Invariant):
 
             return renew_lease(lease_id, responded)
 
-        def many(lease_ids: Sequence[int], done: Done[list[int]]) -> bool:
+        def many(lease_ids: Sequence[int], done: Done[list[int]], *wait: bool) -> bool:
             received_ns = self.world.now_ns
 
             def responded(ttls_s: list[int] | None, error: EtcdError | None) -> None:
                 self._check(p, received_ns, lease_ids, ttls_s or ())
                 done(ttls_s, error)
 
-            return renew_many(lease_ids, responded)
+            return renew_many(lease_ids, responded, *wait)
 
         core.try_renew = renew_locally  # type: ignore[method-assign]
         core.renew_lease = one  # type: ignore[method-assign]
@@ -76,7 +76,7 @@ class NoRenewalAfterRevocation(Invariant):
     ) -> None:
         for lease_id, ttl_s in zip(lease_ids, ttls_s, strict=False):
             removed_ns = self._removed_ns.get(lease_id)
-            if ttl_s and removed_ns is not None and removed_ns < received_ns:
+            if ttl_s > 0 and removed_ns is not None and removed_ns < received_ns:
                 self._failure = (
                     f"{p.name} renewed lease {lease_id:x} for a request received at {received_ns} "
                     f"ns, but it was removed at {removed_ns} ns"

@@ -67,8 +67,8 @@ class TimelyRenewalsProtect(Invariant):
         def one(lease_id: int, done: Callable[..., None]) -> bool:
             return renew_lease(lease_id, self.arrived(core.term, (lease_id,), done))
 
-        def many(lease_ids: Sequence[int], done: Callable[..., None]) -> bool:
-            return renew_many(lease_ids, self.arrived(core.term, lease_ids, done))
+        def many(lease_ids: Sequence[int], done: Callable[..., None], *wait: bool) -> bool:
+            return renew_many(lease_ids, self.arrived(core.term, lease_ids, done), *wait)
 
         core.try_renew = renew_locally  # type: ignore[method-assign]
         core.renew_lease = one  # type: ignore[method-assign]
