@@ -249,6 +249,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         watch_progress_interval_s=_progress_interval_s(settings),
         compact_hash_check_s=hash_check_s if gates["CompactHashCheck"] else 0.0,
         initial_corrupt_check=gates["InitialCorruptCheck"],
+        lease_checkpoints=gates["LeaseCheckpoint"],
         corrupt_check_s=_seconds(settings, "corrupt-check-time", 0.0),
         strict_reconfig_check=settings.flag("strict-reconfig-check"),
         max_learners=_number(settings, "max-learners", 1),

@@ -60,17 +60,16 @@ GATES: Mapping[str, FeatureGate] = {
         FeatureGate(
             "LeaseCheckpoint",
             False,
-            FlagSupport.UNSUPPORTED,
-            "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
-            "TTL",
+            FlagSupport.IMPLEMENTED,
+            "the leader replicates the remaining TTL of leases that are not being renewed, so that "
+            "a leader change or restart does not reset them; set it on every member",
             "experimental-enable-lease-checkpoint",
         ),
         FeatureGate(
             "LeaseCheckpointPersist",
             False,
-            FlagSupport.UNSUPPORTED,
-            "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
-            "TTL",
+            FlagSupport.IGNORED,
+            "the checkpoints that LeaseCheckpoint writes are always persisted",
             "experimental-enable-lease-checkpoint-persist",
         ),
         FeatureGate(

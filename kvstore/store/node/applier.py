@@ -56,6 +56,7 @@ from kvstore.store.statemachine import (
     keys_named,
 )
 from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
@@ -424,6 +425,8 @@ class Applier:
         self._proposals.requeue_lost(entries[-1].term)
         if self._lessor.primary and (batch.granted or batch.revoked):
             self._leases(batch, inherited=entries[0].term < self._term())
+        if self._lessor.awaits_checkpoints and entries[-1].term == self._term():
+            self._lessor.restore(self._checkpoints(), self._clock())
         # Notify Raft and the overlay first, then clients, then watchers.
         self._raft.applied_to(self.applied_index)
         self._log_memory.trim()
@@ -475,6 +478,13 @@ class Applier:
         now = self._clock()
         for lease_id, lease in batch.granted.items():
             lessor.granted(lease_id, lease.ttl_s, now, inherited=inherited)
+
+    def _checkpoints(self) -> list[tuple[int, int]]:
+        """Returns the (lease ID, remaining seconds) of the leases that have a checkpoint."""
+        if LEASE_CHECKPOINTS not in self.machine.features:
+            return []
+        leases = self.machine.leases.values()
+        return [(lease.id, lease.remaining_s) for lease in leases if lease.remaining_s]
 
     @staticmethod
     def _attributes_changed(entries: Sequence[Entry]) -> bool:

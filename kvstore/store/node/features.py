@@ -15,7 +15,13 @@ from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, PeerRpcClient
 from kvstore.store.statemachine import ApplyResult, StateMachine
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
+from kvstore.store.statemachine.features import (
+    HEALTH_RESERVE,
+    KNOWN,
+    LEASE_CHECKPOINTS,
+    ON_DEMAND,
+    features_payload,
+)
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
 __all__ = ("FeatureNegotiator",)
@@ -24,6 +30,9 @@ _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
 """The peer RPC that lists supported features. Older versions reject it as unknown."""
 _WARNING_INTERVAL_S: Final = 60.0
+_RETRY_S: Final = 1.0
+_FIRST_WARNING_S: Final = 5.0
+"""The time that the other members get to start."""
 
 
 class FeatureNegotiator:
@@ -66,6 +75,21 @@ class FeatureNegotiator:
                 name: version for name, version in candidates.items() if name in supported
             }
         await self._enable(candidates, members)
+
+    async def enable_checkpoints(self, is_leader: Callable[[], bool]) -> None:
+        """Has the leader enable lease checkpoints once all members support them."""
+        loop = asyncio.get_running_loop()
+        warn_at = loop.time() + _FIRST_WARNING_S
+        while LEASE_CHECKPOINTS not in self._machine().features:
+            await asyncio.sleep(_RETRY_S)
+            try:
+                if is_leader():
+                    await self.demand(LEASE_CHECKPOINTS)
+            except EtcdError as error:
+                detach(error)
+                if loop.time() >= warn_at:
+                    warn_at = loop.time() + _WARNING_INTERVAL_S
+                    _LOG.warning("the feature gate LeaseCheckpoint has no effect yet: %s", error)
 
     def _needs_reserve(self) -> bool:
         """Returns whether the store holds instances and has used 90% of its quota.

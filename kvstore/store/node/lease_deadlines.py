@@ -4,7 +4,7 @@ A lease's existence is replicated in the state machine, but its remaining time i
 counts it down and proposes the expiry when it runs out. A renewal only updates the deadline in
 memory. A new leader does not know when leases were last renewed, so it resets each to its full TTL
 plus one election timeout, which covers renewals that the old leader confirmed just before it
-stepped down.
+stepped down. If a lease has a checkpoint (see `lease_checkpoints`), that replaces the full TTL.
 
 An overlay (the service registry) may hold leases. A held lease does not expire and can be renewed
 as long as `held` returns True. `expiring` ends the hold, when the overlay is about to revoke the
@@ -20,6 +20,7 @@ import heapq
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
@@ -31,6 +32,7 @@ from kvstore.store.node.limits import (
     LEASE_HOLD_CHECK_S,
     MAX_LEASE_BATCH,
     MAX_LEASES_PER_TICK,
+    MAX_RENEWALS_PER_CALL,
 )
 
 __all__ = ("DEFERRED", "Lessor", "minimum_ttl_s")
@@ -73,6 +75,12 @@ class Lessor:
         """The renewals that wait for a log entry about their lease."""
         self._urgent: list[int] = []
         """Expired leases that a renewal waits for, and whose expiry is not proposed yet."""
+        self._checkpointed: set[int] = set()
+        """The leases for which the log may hold a checkpoint that is not cleared."""
+        self._renewed_early: set[int] = set()
+        """The leases whose renewal arrived while `awaits_checkpoints` was set."""
+        self.awaits_checkpoints = False
+        """Whether entries of earlier terms are unapplied, which may write or clear checkpoints."""
         self._allowance = 0.0
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
@@ -93,12 +101,43 @@ class Lessor:
         """Starts tracking (lease ID, TTL) pairs, each with its full TTL plus an election
         timeout."""
         self.demote()
-        self._primary = True
+        self._primary = self.awaits_checkpoints = True
         self._last_due = now
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
             self._deadlines[lease_id] = now + ttl_s + self._extension_s
         self._rebuild()
+
+    def restore(self, checkpoints: Iterable[tuple[int, int]], now: float) -> None:
+        """Shortens leases to their (lease ID, remaining seconds), plus an election timeout."""
+        for lease_id, remaining_s in checkpoints:
+            self._checkpointed.add(lease_id)
+            if lease_id not in self._renewed_early:
+                deadline = now + remaining_s + self._extension_s
+                self._deadlines[lease_id] = min(deadline, self._deadlines[lease_id])
+        if self._checkpointed:
+            self._rebuild()
+        self.awaits_checkpoints = False
+        self._renewed_early.clear()
+
+    def begin_checkpoint(self, lease_id: int) -> bool:
+        """Returns whether a lease may get a checkpoint. If so, its next renewal must clear it."""
+        if lease_id in self._waiting or (self.held is not None and self.held(lease_id)):
+            return False
+        self._checkpointed.add(lease_id)
+        return True
+
+    def renewed_checkpoints(self) -> list[int]:
+        """Returns leases whose renewals wait until their checkpoint is cleared."""
+        renewed = (each for each in self._waiting if each in self._checkpointed)
+        return list(islice(renewed, MAX_RENEWALS_PER_CALL))
+
+    def cleared(self, lease_ids: Iterable[int], now: float) -> None:
+        """Completes the renewals of leases whose checkpoints have been cleared."""
+        for lease_id in lease_ids:
+            self._checkpointed.discard(lease_id)
+            for done in self._waiting.pop(lease_id, ()):
+                self.renew(lease_id, now, done)
 
     def _rebuild(self) -> None:
         """Rebuilds the heap without the records of revoked leases."""
@@ -107,13 +146,15 @@ class Lessor:
 
     def demote(self) -> None:
         """Stops tracking deadlines, and fails the pending renewals."""
-        self._primary = False
+        self._primary = self.awaits_checkpoints = False
         waiting, self._waiting = self._waiting, {}
         self._ttls.clear()
         self._deadlines.clear()
         self._heap.clear()
         self._expiring.clear()
         self._urgent.clear()
+        self._checkpointed.clear()
+        self._renewed_early.clear()
         for callbacks in waiting.values():
             for done in callbacks:
                 done(None, NOT_PRIMARY_LESSOR)
@@ -136,6 +177,7 @@ class Lessor:
         self._ttls.pop(lease_id, None)
         self._deadlines.pop(lease_id, None)
         self._expiring.pop(lease_id, None)
+        self._checkpointed.discard(lease_id)
         for done in self._waiting.pop(lease_id, ()):
             done(0, None)
 
@@ -143,7 +185,7 @@ class Lessor:
         """Resets a lease to its full TTL, and calls `done` with the TTL, or 0 if the lease is gone.
 
         If the lease has expired but is not revoked yet, `done` is called after its keys are
-        deleted.
+        deleted. If it has a checkpoint, `done` is called after that is cleared.
         """
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
@@ -156,15 +198,17 @@ class Lessor:
 
     def _defer(self, lease_id: int, now: float) -> list[Done[int]]:
         """Requests the entry that a lease's renewals wait for, and returns their callbacks."""
-        if lease_id not in self._expiring:
+        if not self._is_over(lease_id, now):
+            self.received((lease_id,), now)
+        elif lease_id not in self._expiring:
             self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
             self._urgent.append(lease_id)
         return self._waiting.setdefault(lease_id, [])
 
     def extend(self, lease_id: int, now: float) -> int:
-        """Resets a lease to its full TTL and returns the TTL, or 0 if it is unknown or expired."""
+        """Resets a lease to its full TTL and returns the TTL, or 0 if it needs `renew`."""
         ttl_s = self._ttls.get(lease_id)
-        if ttl_s is None or not self._exists(lease_id) or self._is_over(lease_id, now):
+        if ttl_s is None or not self._exists(lease_id) or self._needs_entry(lease_id, now):
             return 0
         self._deadlines[lease_id] = now + ttl_s
         if self.on_renewed is not None:
@@ -180,6 +224,8 @@ class Lessor:
         live = [each for each in lease_ids if each in ttls and not self._is_over(each, now)]
         for lease_id in live:
             self._deadlines[lease_id] = max(self._deadlines[lease_id], now + ttls[lease_id])
+        if self.awaits_checkpoints:
+            self._renewed_early.update(live)
         if live and self.on_renewed is not None:
             self.on_renewed(live, now)
 
@@ -202,7 +248,7 @@ class Lessor:
             ttl_s = table.get(lease_id)
             if ttl_s is None or not self._exists(lease_id):
                 continue
-            if self._is_over(lease_id, now):
+            if self._needs_entry(lease_id, now):
                 ttls[position] = DEFERRED
                 deferred.append(position)
                 continue
@@ -228,6 +274,10 @@ class Lessor:
                 callbacks.append(partial(on_result, position))
         if not missing:
             done(ttls, None)
+
+    def _needs_entry(self, lease_id: int, now: float) -> bool:
+        """Returns whether a renewal must wait for a lease's expiry, or its checkpoint's removal."""
+        return lease_id in self._checkpointed or self._is_over(lease_id, now)
 
     def _is_over(self, lease_id: int, now: float) -> bool:
         """Returns whether it is too late to renew a lease."""

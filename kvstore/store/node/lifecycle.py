@@ -223,6 +223,7 @@ class MemberRuntime:
             max_request_bytes=config.max_request_bytes,
             catchup_entries=config.snapshot_catchup_entries,
             wall_s=host.wall_s,
+            lease_checkpoints=config.lease_checkpoints,
         )
         core.on_members = self._update_peers
         return core

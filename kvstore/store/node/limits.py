@@ -153,6 +153,14 @@ MAX_LEASES_PER_TICK = 5_000
 MAX_RENEWALS_PER_CALL = 10_000
 """The maximum number of leases per call of `Node.renew_leases`, and per RPC that it makes."""
 
+LEASE_CHECKPOINT_INTERVAL_S = 300.0
+"""The maximum time until a lease that is not renewed gets its first or next checkpoint."""
+LEASE_CHECKPOINT_MIN_TTL_S = 10
+"""Shorter leases get no checkpoints, because their renewals cannot afford to wait for a commit."""
+LEASE_CHECKPOINT_SCAN = 1_000
+LEASE_CHECKPOINT_SCAN_S = 0.5
+"""The number of leases examined for a checkpoint per tick, and the minimum time between scans."""
+
 RENEWAL_BATCH = 256
 RENEWAL_BATCH_WAIT_S = 0.01
 """The maximum number of keep-alives that one read authorizes, and the maximum time that they wait

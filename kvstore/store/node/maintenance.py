@@ -129,6 +129,8 @@ class BackgroundTasks:
         self._spawn(self._running.space.watch, "disk")
         self._spawn(self.relay.run, "learner relay")
         self._spawn(self._decide_features, "features")
+        if config.lease_checkpoints:
+            self._spawn(self._enable_checkpoints, "lease checkpoints")
         if config.learner_max_staleness_s:
             self._spawn(self.staleness.run, "learner staleness")
         self._spawn(self._propagation.leave_when_removed, "removal")
@@ -220,6 +222,9 @@ class BackgroundTasks:
             if self._node.is_leader:
                 await self.features.decide()
             await asyncio.sleep(VERSION_CHECK_S)
+
+    async def _enable_checkpoints(self) -> None:
+        await self.features.enable_checkpoints(lambda: self._node.is_leader)
 
     async def _progress(self) -> None:
         while True:

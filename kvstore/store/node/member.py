@@ -43,6 +43,7 @@ from kvstore.errors import (
 )
 from kvstore.store.node.applier import Applier
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.lease_checkpoints import LeaseCheckpointer
 from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.lease_stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
@@ -68,7 +69,12 @@ __all__ = ("LogWriter", "MemberCore", "Work")
 
 _LOG = logging.getLogger(__name__)
 _INTERNAL_KINDS: Final = frozenset(
-    (CommandKind.BATCH, CommandKind.RESERVE_BATCH, CommandKind.MEMBER_ATTRIBUTES)
+    (
+        CommandKind.BATCH,
+        CommandKind.RESERVE_BATCH,
+        CommandKind.MEMBER_ATTRIBUTES,
+        CommandKind.LEADER_CHECKPOINTS,
+    )
 )
 _READY_ROUNDS: Final = 8
 """The maximum number of Ready values per turn. Processing one may produce another."""
@@ -96,6 +102,7 @@ class MemberCore:
         max_request_bytes: int,
         catchup_entries: int,
         wall_s: Callable[[], float] = lambda: 0.0,
+        lease_checkpoints: bool = False,
     ) -> None:
         """`wall_s` returns Unix time, for the journal and to detect a suspended host."""
         self._wall_s = wall_s
@@ -140,6 +147,13 @@ class MemberCore:
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         """Called when this member gains (True) or loses (False) leadership."""
         self.recorder: StageRecorder | None = None  # set while tracing is enabled
+        self._checkpointer = LeaseCheckpointer(
+            self.lessor,
+            lambda payload, done: self.write(CommandKind.LEADER_CHECKPOINTS, payload, done),
+            lambda: self.term,
+            clock,
+            lease_checkpoints,
+        )
         self._confirmed_s = timing.confirmed_s
         self._lost_leader = LostLeaderDetector(raft, connected_since, timing.lost_leader_s)
         self._connected_since = connected_since
@@ -372,7 +386,7 @@ class MemberCore:
             self._tick_leases(now)
 
     def _tick_leases(self, now: float) -> None:
-        """Samples the leader's progress, and proposes the expiries that are due."""
+        """Samples the leader's progress, and proposes the expiries and checkpoints that are due."""
         # A renewal's permission check waits while reads are paused, even if nothing is committed.
         applied = -1 if self.jobs.paused else self.applier.applied_index
         self.stalls.tick(now, self.raft.commit_index, applied, self.rounds.waiting_since)
@@ -382,6 +396,7 @@ class MemberCore:
             payload = expiry_payload(self.term, due, int(self._wall_s() * 1000))
             data = encode(CommandKind.LEASE_EXPIRE, request_id, payload)
             self.proposals.enqueue(request_id, data)
+        self._checkpointer.tick(self.machine, now)
 
     def persisted(self, persist: Persist) -> None:
         """Reports that the in-flight persist is durable."""

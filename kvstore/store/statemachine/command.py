@@ -65,10 +65,12 @@ class CommandKind(IntEnum):
     CLUSTER_VERSION = 10
     """The version as a string, such as "3.6.0"."""
     LEASE_CHECKPOINT = 11
-    """A LeaseCheckpointRequest."""
+    """A LeaseCheckpointRequest. No version proposes it, because it names no term."""
     FEATURES = 12
     """See `kvstore.store.statemachine.features`. Later kinds are used only after a feature confirms
     that all members support them."""
+    LEADER_CHECKPOINTS = 13
+    """See `leases.checkpoints_payload`. Requires the feature `LEASE_CHECKPOINTS`."""
     AS_USER = 20
     """Another command together with its principal (see `encode_as`)."""
     AUTH_CHANGE = 21

@@ -29,6 +29,7 @@ __all__ = (
     "AUTH",
     "HEALTH_RESERVE",
     "KNOWN",
+    "LEASE_CHECKPOINTS",
     "ON_DEMAND",
     "ZOOKEEPER",
     "ZOOKEEPER_DISABLED",
@@ -45,6 +46,10 @@ AUTH: Final = "auth"
 HEALTH_RESERVE: Final = "health-reserve"
 """Health updates while the store is full: the RESERVE_BATCH command."""
 
+LEASE_CHECKPOINTS: Final = "lease-checkpoints"
+"""Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS
+command."""
+
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
 
@@ -58,10 +63,11 @@ KNOWN: Final[dict[str, str]] = {
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
+    LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER))
+ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
 """The features that the leader does not enable automatically."""
 
 

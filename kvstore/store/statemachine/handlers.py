@@ -132,6 +132,20 @@ def _lease_checkpoint(pending: PendingState, payload: bytes) -> bytes:
     return b""
 
 
+def _leader_checkpoints(pending: PendingState, payload: bytes) -> bytes:
+    leases.lower_checkpoints(pending, payload)
+    return b""
+
+
+def _features(pending: PendingState, payload: bytes) -> bytes:
+    had_checkpoints = features.LEASE_CHECKPOINTS in pending.state.features
+    features.enable(pending, payload)
+    if features.LEASE_CHECKPOINTS in pending.state.features and not had_checkpoints:
+        # A backup can contain checkpoints, and renewals have not cleared them until now.
+        leases.clear_checkpoints(pending)
+    return b""
+
+
 def _batch(pending: PendingState, payload: bytes, reserve: bool = False) -> Job[bytes]:
     time_ms, if_term, items = read_batch(payload)
     if if_term not in (0, pending.term):
@@ -231,7 +245,8 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.ALARM: _alarm,
     CommandKind.MEMBER_ATTRIBUTES: _member_attributes,
     CommandKind.CLUSTER_VERSION: _cluster_version,
-    CommandKind.FEATURES: features.enable,
+    CommandKind.FEATURES: _features,
+    CommandKind.LEADER_CHECKPOINTS: _leader_checkpoints,
     CommandKind.AUTH_CHANGE: apply_check.change,
     CommandKind.LOGIN: apply_check.login,
     CommandKind.BATCH: _batch,

@@ -13,10 +13,12 @@ difference if all members have the same settings.
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from typing import Final
 
 from kvstore import errors
 from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
+from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
@@ -29,11 +31,14 @@ __all__ = (
     "attached_keys",
     "create_lease",
     "checkpoint",
+    "checkpoints_payload",
+    "clear_checkpoints",
     "delete_lease",
     "expire",
     "grant",
     "has_keys",
     "load_leases",
+    "lower_checkpoints",
     "put_lease",
     "revoke",
     "with_final_ttl",
@@ -166,6 +171,37 @@ def checkpoint(pending: PendingState, request: LeaseCheckpointRequest) -> None:
         lease = pending.lease(item.ID)
         if lease is not None:
             _store(pending, lease._replace(remaining_s=item.remaining_TTL))
+
+
+def checkpoints_payload(term: int, remaining_s: Mapping[int, int]) -> bytes:
+    """Encodes a LEADER_CHECKPOINTS payload: the leader's term, and remaining seconds by lease
+    ID."""
+    return _ID.pack(term) + b"".join([_RECORD.pack(*item) for item in remaining_s.items()])
+
+
+def lower_checkpoints(pending: PendingState, payload: bytes) -> None:
+    """Applies a `checkpoints_payload`, unless it is from another term. 0 clears a checkpoint.
+
+    A lease without a checkpoint only gets its full TTL, because the entry may be meant for an
+    earlier lease with the same ID.
+    """
+    if len(payload) % _RECORD.size != _ID.size:
+        raise CommandError(f"invalid lease checkpoints of {len(payload)} bytes")
+    if _ID.unpack_from(payload)[0] != pending.term:
+        return
+    for number, remaining_s in _RECORD.iter_unpack(payload[_ID.size :]):
+        lease = pending.lease(number)
+        if lease is not None:
+            if remaining_s:
+                remaining_s = min(remaining_s, lease.remaining_s) or lease.ttl_s
+            _store(pending, lease._replace(remaining_s=remaining_s))
+
+
+def clear_checkpoints(pending: PendingState) -> None:
+    """Clears all checkpoints."""
+    for lease in load_leases(pending.txn):
+        if lease.remaining_s:
+            _store(pending, lease._replace(remaining_s=0))
 
 
 def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:

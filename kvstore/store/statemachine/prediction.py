@@ -39,6 +39,7 @@ _WITHOUT_REVISION: Final = frozenset(
     (
         CommandKind.LEASE_GRANT,
         CommandKind.LEASE_CHECKPOINT,
+        CommandKind.LEADER_CHECKPOINTS,
         CommandKind.COMPACT,
         CommandKind.MEMBER_ATTRIBUTES,
         CommandKind.CLUSTER_VERSION,

@@ -27,6 +27,7 @@ _INTERNAL_COMMANDS: Final = frozenset(
     (
         CommandKind.LEASE_EXPIRE,
         CommandKind.LEASE_CHECKPOINT,
+        CommandKind.LEADER_CHECKPOINTS,
         CommandKind.MEMBER_ATTRIBUTES,
         CommandKind.CLUSTER_VERSION,
         CommandKind.FEATURES,

@@ -25,6 +25,7 @@ _MEMBER_COMMANDS: Final = frozenset(
     (
         CommandKind.LEASE_EXPIRE,
         CommandKind.LEASE_CHECKPOINT,
+        CommandKind.LEADER_CHECKPOINTS,
         CommandKind.MEMBER_ATTRIBUTES,
         CommandKind.CLUSTER_VERSION,
         CommandKind.FEATURES,
