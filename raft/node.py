@@ -421,6 +421,11 @@ class RaftNode:
         return self._state.disk_hangs
 
     @property
+    def slow_disk_detections(self) -> int:
+        """How often this node has started a leadership transfer because its disk was slow."""
+        return self._state.slow_disk.detections
+
+    @property
     def commit_index(self) -> int:
         """The highest index known to be committed."""
         return self._state.log.commit

@@ -21,6 +21,7 @@ from raft.log import RaftLog
 from raft.messages import AppendReply, InstallSnapshot, Message
 from raft.pace import Pace
 from raft.progress import Progress
+from raft.slow_disk import SlowDiskDetector
 from raft.types import (
     NO_NODE,
     ConfState,
@@ -140,6 +141,7 @@ class State:
         "report_at",
         "retire_index",
         "role",
+        "slow_disk",
         "snapshot_targets",
         "term",
         "term_start",
@@ -190,6 +192,7 @@ class State:
         stable."""
         self.pace = Pace(config.max_uncommitted_bytes, config.election_ticks)
         """Limits `uncommitted_bytes`."""
+        self.slow_disk = SlowDiskDetector(self.write_timeout_ticks)
         self.transferee = NO_NODE
         self.transfer_elapsed = 0
         self.offered = False
@@ -349,6 +352,7 @@ class State:
         self.uncommitted_bytes = 0
         self.uncommitted.clear()
         self.pace.forget()
+        self.slow_disk.reset()
         self.transferee = NO_NODE
         self.offered = False
         self.retire_index = 0

@@ -8,7 +8,7 @@ from raft.quorum import has_quorum
 from raft.reads import expire_forwarded
 from raft.replication import broadcast_heartbeat
 from raft.state import State
-from raft.transfer import give_up_late_transfer, leave_hung_disk
+from raft.transfer import give_up_late_transfer, leave_hung_disk, leave_slow_disk
 from raft.types import NO_NODE, Role
 
 __all__ = ("tick",)
@@ -41,6 +41,7 @@ def _tick_follower(state: State) -> None:
 def _tick_leader(state: State) -> None:
     give_up_late_transfer(state)
     leave_hung_disk(state)
+    leave_slow_disk(state)
     take_held_forwards(state)
     if not state.fired_election:
         state.election_elapsed += 1

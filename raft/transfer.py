@@ -2,7 +2,8 @@
 
 A leader with a stalled disk transfers leadership once the others have committed entries that it
 could not write. That proves that they form a majority with working disks. If they do not, it
-remains the leader, so that reads are still served.
+remains the leader, so that reads are still served. It also transfers leadership if its disk works
+but is much slower than the others' (`slow_disk`).
 
 A removed leader also transfers leadership, but only once the others know of the removal (R11).
 Suppose one of two voters is removed. The other has the removal entry but does not know yet that it
@@ -21,6 +22,7 @@ __all__ = (
     "give_up_late_transfer",
     "hand_over_if_level",
     "leave_hung_disk",
+    "leave_slow_disk",
     "retire_when_known",
     "transfer_leader",
 )
@@ -76,6 +78,15 @@ def leave_hung_disk(state: State) -> None:
     successors = [peer for peer in state.conf.voters if progress[peer].match > log.stable]
     successors.sort(key=lambda peer: progress[peer].match, reverse=True)
     transfer_leader(state, successors[rounds % len(successors)])
+
+
+def leave_slow_disk(state: State) -> None:
+    """Transfers leadership if the disk is persistently slow. Called on every tick of a leader."""
+    log, progress = state.log, state.progress
+    most_recent = max(state.conf.voters, key=lambda peer: progress[peer].match)
+    successor = state.slow_disk.tick(log.last_index, log.commit, log.stable, most_recent)
+    if successor != state.id and successor in state.conf.voters and state.transferee == NO_NODE:
+        transfer_leader(state, successor)
 
 
 def retire_when_known(state: State) -> None:

@@ -369,7 +369,10 @@ class MemberCore:
     def tick(self) -> None:
         """Advances logical time by one tick."""
         now = self.clock()
+        slow_disk_detections = self.raft.slow_disk_detections
         self.raft.tick()
+        if self.raft.slow_disk_detections > slow_disk_detections:
+            _LOG.warning("the disk is much slower than the followers'; transferring leadership")
         self._lost_leader.tick(now)
         self._hold_writes = False
         if self._full_at is not None:
