@@ -74,12 +74,14 @@ def abstain(state: State, abstains: bool) -> None:
 def give_up_leader(state: State) -> None:
     """Follower: nearly expires the election timer, until the leader sends another message.
 
-    Voters campaign at staggered times to avoid a split vote. This does nothing without pre-vote,
-    because a false alarm would then depose a healthy leader.
+    Voters campaign at staggered times to avoid a split vote, and repeat a failed pre-vote within a
+    few ticks. This does nothing without pre-vote, because a false alarm would then depose a healthy
+    leader.
     """
     base = state.config.election_ticks
     follows = state.role is Role.FOLLOWER and state.leader_id != NO_NODE
-    if follows and state.config.pre_vote and state.election_elapsed < base:
+    if follows and state.config.pre_vote and not state.has_lost_leader:
+        state.lost_term = state.term
         ahead = [each for each in state.conf.voters if each < state.id and each != state.leader_id]
         state.election_elapsed = base
         state.election_timeout = base + 1 + CAMPAIGN_STAGGER_TICKS * len(ahead)
@@ -135,12 +137,25 @@ def _tally(state: State) -> None:
 
 
 def handle_pre_vote(state: State, message: RequestPreVote) -> None:
-    """Any role: replies as it would to a vote request, without changing state."""
+    """Any role: replies as it would to a vote request, without changing its term or vote."""
     free = message.term > state.term or _has_free_vote(state, message.sender)
     able = free and not state.disk_hangs
     granted = able and _is_log_acceptable(state, message)
     term = message.term if granted else state.term
     state.now.append(PreVoteReply(state.id, message.sender, term, granted))
+    if granted and state.has_lost_leader and state.role is Role.PRE_CANDIDATE:
+        _yield_if_outranked(state, message)
+
+
+def _yield_if_outranked(state: State, rival: RequestPreVote) -> None:
+    """Abandons a repeated pre-vote that has crossed a better one, which would split the vote."""
+    log = state.log
+    if (rival.last_term, rival.last_index, state.id) > (
+        log.last_term,
+        log.last_index,
+        rival.sender,
+    ):
+        state.become_follower(state.term, NO_NODE)
 
 
 def handle_vote(state: State, message: RequestVote) -> None:

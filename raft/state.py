@@ -17,6 +17,7 @@ from collections.abc import Sequence
 
 from raft.config import Config
 from raft.errors import InvariantBroken
+from raft.limits import CAMPAIGN_STAGGER_TICKS
 from raft.log import RaftLog
 from raft.messages import AppendReply, InstallSnapshot, Message
 from raft.pace import Pace
@@ -131,6 +132,7 @@ class State:
         "leader_id",
         "learned_commit_term",
         "log",
+        "lost_term",
         "members",
         "now",
         "offered",
@@ -218,6 +220,8 @@ class State:
         self.votes: dict[int, bool] = {}
         self.abstains = False
         """Whether the caller has disabled campaigning. The node still votes."""
+        self.lost_term = 0
+        """The term whose leader this node has given up on; 0 if it has had contact since."""
         self.ticks = 0
         self.write_overdue_at = 0
         """The tick at which the outstanding write is considered stalled; 0 if there is none."""
@@ -368,10 +372,23 @@ class State:
     def _restart_election_timer(self) -> None:
         base = self.config.election_ticks
         self.election_elapsed = 0
-        self.election_timeout = base + self.config.random(base)
+        spread = self.config.random(base)
+        self.election_timeout = base + spread
+        if self.has_lost_leader:
+            # The others may notice later. A pre-vote disturbs no one, so repeat it until they do.
+            retry = 2 * CAMPAIGN_STAGGER_TICKS + spread % CAMPAIGN_STAGGER_TICKS
+            self.election_timeout = min(self.election_timeout, retry)
+
+    @property
+    def has_lost_leader(self) -> bool:
+        """Whether this node has given up on its term's leader, and no election has begun since."""
+        return 0 < self.lost_term == self.term
 
     def follow(self, leader_id: int) -> None:
         """Handles a message from the current term's leader: follows it and resets the timer."""
+        if self.lost_term:
+            self.lost_term = 0
+            self._restart_election_timer()
         if self.role is not Role.FOLLOWER:
             if self.role is Role.LEADER:
                 raise InvariantBroken(f"nodes {self.id} and {leader_id} both lead term {self.term}")
