@@ -32,8 +32,8 @@ class SlowDiskDetector:
         "_last_index",
         "_own_ticks",
         "_slow_ticks",
-        "_threshold_ticks",
         "_successor",
+        "_threshold_ticks",
         "detections",
     )
 

@@ -91,7 +91,7 @@ REMOVAL_RETRY_S: Final = 2.0
 EXPIRY_TICK_S: Final = 0.1
 """Interval at which the leader checks deadlines."""
 STANDSTILL_S: Final = 1.0
-"""Unused; retained for backward compatibility. The lease clock accounts for a paused process."""
+"""Unused; retained for backward compatibility. A paused process counts as a stall."""
 EXPIRY_RETRY_S: Final = 0.5
 """Delay after a batch could not be proposed."""
 WRITE_BATCH_ITEMS: Final = 100

@@ -40,6 +40,16 @@ _RECONFIRM_FRACTION = 0.75
 """The fraction of a confirmation's lifetime after which a renewal requests the next one."""
 
 
+def _forward_if_deposed(
+    forward: Callable[[], None], done: Done[Any], result: Any, error: EtcdError | None
+) -> None:
+    """Completes a renewal on the leader, or forwards it if this member has lost that role."""
+    if error is not None and error in (errors.NOT_PRIMARY_LESSOR, errors.LEADER_CHANGED):
+        forward()
+    else:
+        done(result, error)
+
+
 class LeaseCalls:
     """Serves lease requests locally or through the leader."""
 
@@ -85,8 +95,13 @@ class LeaseCalls:
             done(None, error)
         elif not self._core.is_leader:
             self._calls.renew(lease_id, done, self._method(permitted))
-        elif not (permitted or self._auth_disabled):
-            self._renew_unchecked(done, lambda: self.keep_alive(lease_id, done, True))
+        else:
+            forward = partial(self.keep_alive, lease_id, done, permitted)
+            self._keep_alive_here(lease_id, partial(_forward_if_deposed, forward, done), permitted)
+
+    def _keep_alive_here(self, lease_id: int, done: Done[int], permitted: bool) -> None:
+        if not (permitted or self._auth_disabled):
+            self._renew_unchecked(done, lambda: self._keep_alive_here(lease_id, done, True))
         elif self._core.renew_lease(lease_id, done):
             self._loop.wake()
 
@@ -153,7 +168,7 @@ class LeaseCalls:
         if self._core.machine.auth.enabled:
             ready(None)
         else:
-            self._core.confirm(ready)
+            self._core.confirm_leadership(ready)
             self._loop.wake()
 
     def renew(
@@ -174,10 +189,12 @@ class LeaseCalls:
             done([], None)
         elif len(lease_ids) > MAX_RENEWALS_PER_CALL:
             done(None, errors.REQUEST_TOO_LARGE)
-        elif self._core.is_leader:
-            self._renew_here(lease_ids, done, permitted, wait)
-        else:
+        elif not self._core.is_leader:
             self._calls.renew_many(lease_ids, done, self._method(permitted), wait)
+        else:
+            forward = partial(self.renew, lease_ids, done, permitted, wait)
+            here = partial(_forward_if_deposed, forward, done)
+            self._renew_here(lease_ids, here, permitted, wait)
 
     def _renew_here(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool, wait: bool

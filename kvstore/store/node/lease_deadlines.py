@@ -122,7 +122,7 @@ class Lessor:
 
     def begin_checkpoint(self, lease_id: int) -> bool:
         """Returns whether a lease may get a checkpoint. If so, its next renewal must clear it."""
-        if lease_id in self._waiting or (self.held is not None and self.held(lease_id)):
+        if self._is_held(lease_id):
             return False
         self._checkpointed.add(lease_id)
         return True
@@ -136,6 +136,7 @@ class Lessor:
         """Completes the renewals of leases whose checkpoints have been cleared."""
         for lease_id in lease_ids:
             self._checkpointed.discard(lease_id)
+            self.received((lease_id,), now)
             for done in self._waiting.pop(lease_id, ()):
                 self.renew(lease_id, now, done)
 
@@ -285,7 +286,13 @@ class Lessor:
             return True
         if self._deadlines[lease_id] > now or self._expires_at(lease_id, now) > now:
             return False
-        return self.held is None or not self.held(lease_id)
+        return not self._is_held(lease_id)
+
+    def _is_held(self, lease_id: int) -> bool:
+        """Returns whether the overlay, or a renewal that arrived in time, keeps a lease alive."""
+        if lease_id in self._waiting and lease_id not in self._expiring:
+            return True
+        return self.held is not None and self.held(lease_id)
 
     def _expires_at(self, lease_id: int, now: float) -> float:
         """Returns a lease's deadline, postponed by the longest stall since its last renewal."""
@@ -335,7 +342,7 @@ class Lessor:
             if retry_at > now:
                 heapq.heappush(self._heap, (retry_at, lease_id))
                 continue
-            if self.held is not None and self.held(lease_id):
+            if self._is_held(lease_id):
                 heapq.heappush(self._heap, (now + LEASE_HOLD_CHECK_S, lease_id))
                 continue
             self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S

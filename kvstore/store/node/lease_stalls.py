@@ -18,7 +18,7 @@ from typing import Final
 __all__ = ("StallHistory",)
 
 _IGNORED_TICKS: Final = 2
-"""Progress is sampled at each tick, so shorter delays cannot be told from normal operation."""
+"""Progress is sampled at each tick, so shorter delays look like normal operation."""
 
 
 class StallHistory:

@@ -30,11 +30,13 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from kvstore.errors import (
     NO_LEADER,
     NOT_ENOUGH_STARTED,
+    NOT_PRIMARY_LESSOR,
     PROPOSAL_DROPPED,
     REQUEST_TOO_LARGE,
     STOPPED,
@@ -79,6 +81,7 @@ _INTERNAL_KINDS: Final = frozenset(
 _READY_ROUNDS: Final = 8
 """The maximum number of Ready values per turn. Processing one may produce another."""
 
+_Ready = Callable[[EtcdError | None], None]
 LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
 """Encodes a hard state and entries for the WAL and chains their checksums (`Wal.encode`)."""
 
@@ -161,6 +164,7 @@ class MemberCore:
         self._inbox: deque[Sequence[Message]] = deque()
         self._log_writer = encode_log
         self._renewals: list[tuple[int, Done[int]]] = []
+        self._confirming: dict[_Ready, None] = {}
         self._unwritten = False
         self._hold_writes = False
         self._full_at: int | None = None
@@ -264,7 +268,7 @@ class MemberCore:
         else:
             read.done(None, error)
 
-    def confirm(self, ready: Callable[[EtcdError | None], None], *, applied: bool = True) -> None:
+    def confirm(self, ready: _Ready, *, applied: bool = True) -> None:
         """Calls `ready(None)` once a quorum has confirmed the leader after this call.
 
         With `applied`, it also waits until all entries committed before the call are applied.
@@ -275,6 +279,19 @@ class MemberCore:
             ready(STOPPED)
         else:
             self.rounds.add(ready, self.clock(), applied=applied)
+
+    def confirm_leadership(self, ready: _Ready, *, applied: bool = True) -> None:
+        """Like `confirm` on a leader, but fails as soon as it is deposed.
+
+        A renewal must reach the next leader without waiting for this member's disk.
+        """
+        self._confirming[ready] = None
+        self.confirm(partial(self._finish_confirming, ready), applied=applied)
+
+    def _finish_confirming(self, ready: _Ready, error: EtcdError | None) -> None:
+        if ready in self._confirming:
+            del self._confirming[ready]
+            ready(error)
 
     def renew_lease(self, lease_id: int, done: Done[int]) -> bool:
         """Renews a lease, immediately or batched in the next turn. Leader only.
@@ -305,7 +322,8 @@ class MemberCore:
                 else:
                     self.lessor.renew(lease_id, now, done)
 
-        self.confirm(ready, applied=self._must_be_up_to_date(id_ for id_, _ in renewals))
+        up_to_date = self._must_be_up_to_date(id_ for id_, _ in renewals)
+        self.confirm_leadership(ready, applied=up_to_date)
 
     def _gather_renewals(self) -> None:
         renewals, self._renewals = self._renewals, []
@@ -328,7 +346,7 @@ class MemberCore:
                 self.lessor.renew_many(lease_ids, self.clock(), done, wait)
 
         self.lessor.received(lease_ids, now)
-        self.confirm(ready, applied=self._must_be_up_to_date(lease_ids))
+        self.confirm_leadership(ready, applied=self._must_be_up_to_date(lease_ids))
         return True
 
     def _may_renew(self, now: float) -> bool:
@@ -602,6 +620,8 @@ class MemberCore:
             _LOG.info("lost leadership in term %d", self.term)
             self.lessor.demote()
             self.on_leadership(False)
+            for ready in list(self._confirming):
+                self._finish_confirming(ready, NOT_PRIMARY_LESSOR)
 
     # ---- applying --------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ import msgpack
 
 from kvstore.errors import (
     CATALOGUE,
+    LEADER_CHANGED,
     NO_LEADER,
     NOT_LEADER,
     NOT_PRIMARY_LESSOR,
@@ -197,7 +198,7 @@ class PeerRpcClient:
                     detach(error)
                     if error in (TIMEOUT, STOPPED):
                         timed_out = True
-                    elif error not in (NOT_LEADER, NOT_PRIMARY_LESSOR):
+                    elif error not in (NOT_LEADER, NOT_PRIMARY_LESSOR, LEADER_CHANGED):
                         outcome_known = error.outcome_known and not timed_out
                         raise EtcdError(
                             error.code, error.message, outcome_known=outcome_known
