@@ -15,6 +15,7 @@ Commands (KEY, END and VALUE may contain escapes such as \\x00; END "\\0" means 
   compact N [keep] (keeps the hash) | sweep [N] | hash [N] | changes FROM TO | previous KEY REV
   revisions | restart
   grant ID TTL | revoke ID | expire TERM ID... [at=MS] | checkpoint ID TTL | leases | keys ID
+  lower TERM ID TTL | enable FEATURE
   term N
   items [at=MS] [if_term=N], with one line per item: keep|new|lease|delete KEY any|absent|REVISION
         [VALUE] [lease=N] [ttl=N] [reason=WORD]: a BATCH command
@@ -83,6 +84,8 @@ from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
 from kvstore.store.statemachine.command import login_payload
 from kvstore.store.statemachine.compaction import keep_hash
+from kvstore.store.statemachine.features import KNOWN, features_payload
+from kvstore.store.statemachine.leases import checkpoints_payload
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, ConfChangeKind
 from tests.support.store_reads import journal_since
@@ -432,6 +435,14 @@ class Script:
         request = LeaseCheckpointRequest()
         request.checkpoints.add(ID=int(number), remaining_TTL=int(remaining))
         yield from self._write(request, CommandKind.LEASE_CHECKPOINT)
+
+    def _do_lower(self, term: str, number: str, remaining: str) -> Iterator[str]:
+        payload = checkpoints_payload(int(term), {int(number): int(remaining)})
+        yield from self._write(payload, CommandKind.LEADER_CHECKPOINTS)
+
+    def _do_enable(self, feature: str) -> Iterator[str]:
+        payload = features_payload({feature: KNOWN[feature]}, list(self.bench.machine.members))
+        yield from self._write(payload, CommandKind.FEATURES)
 
     def _do_leases(self) -> Iterator[str]:
         for lease in sorted(self.bench.machine.leases.values()):

@@ -41,6 +41,7 @@ def config_of(params: Params, name: str, cluster: list[str], *, joins: bool = Fa
         quota_bytes=params.quota_bytes,
         watch_progress_interval_s=params.watch_progress_interval_s,
         compact_hash_check_s=params.hash_check_s,
+        lease_checkpoints=params.lease_checkpoints,
         max_learners=params.learners + 1,
         learner_serves=params.learners > 0,
     )

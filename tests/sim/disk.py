@@ -92,6 +92,8 @@ class VirtualDisk:
         self.spent_ns = 0
         """The total simulated time spent in operations."""
         self.slowness_percent = 100
+        self.extra_ns = 0
+        """The time that is added to each job that uses this disk."""
         self.durable_changes = 0
         """Incremented whenever the durable contents may have changed."""
         self.cached_scan: tuple[int, Scan, list[Entry]] | None = None

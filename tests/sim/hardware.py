@@ -66,6 +66,23 @@ class Hardware:
         self._faults.undo_after(rng.between(500, 4_500) * MS, leader.free_disk)
         return True
 
+    def slow_syncs(self, rng: Prng) -> bool:
+        """Throttles the leader's disk, or all disks, for several lease TTLs."""
+        cluster = self._faults.cluster
+        leader = cluster.leader()
+        disks = [process.disk for process in cluster.live()]
+        if leader is None or any(disk.extra_ns for disk in disks):
+            return False
+        for disk in disks if rng.chance(1, 3) else [leader.disk]:
+            disk.extra_ns = cluster.params.slow_sync_ns
+
+        def undo() -> None:
+            for disk in disks:
+                disk.extra_ns = 0
+
+        self._faults.undo_after(rng.between(10, 30) * SECOND, undo)
+        return True
+
     def slow_defragment(self, rng: Prng) -> bool:
         """Starts a defragmentation that takes seconds, as it does on a large store."""
         leader = self._faults.cluster.leader()

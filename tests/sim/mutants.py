@@ -506,3 +506,22 @@ def _requests_do_not_renew() -> Patches:
         done([1] * len(ids), None)
 
     return [patch.object(Node, "renew_leases", renew)]
+
+
+@_mutant("M49", "every stall of a slow leader extends a lease, not only the longest", "throttled")
+def _stalls_add_up() -> Patches:
+    record = StallHistory._record
+
+    def stalled(self: Any, end: float, length_s: float) -> None:
+        if length_s > self._ignored_s:
+            self.__dict__.setdefault("_stalled_ticks", []).append(end)
+        record(self, end, length_s)
+
+    def total(self: Any, since: float, _now: float) -> float:
+        ticks = self.__dict__.get("_stalled_ticks", ())
+        return self._ignored_s + self._tick_s * sum(end > since for end in ticks)
+
+    return [
+        patch.object(StallHistory, "_record", stalled),
+        patch.object(StallHistory, "longest_since", total),
+    ]

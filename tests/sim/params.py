@@ -41,6 +41,7 @@ PROFILES: Final = {
     "edges": 4_000,
     "disasters": 4_000,
     "stalls": 3_000,
+    "throttled": 4_000,
     "growth": 4_000,
     "learners": 3_000,
     "zookeeper": 3_000,
@@ -178,6 +179,8 @@ class Params:
     pre_vote: bool = True
     iteration_ns: int = 50 * US
     slow_disk_per_mille: int = 0
+    slow_sync_ns: int = 0
+    """The time that the fault "slow syncs" adds to each disk job. It enables invariant I59."""
     network: NetworkParams = field(default_factory=NetworkParams)
     # Member configuration.
     snapshot_count: int = 10_000
@@ -187,6 +190,7 @@ class Params:
     quota_bytes: int = 2 * 1024**3
     watch_progress_interval_s: float = 600.0
     hash_check_s: float = 60.0
+    lease_checkpoints: bool = False
     bounds: dict[str, Any] = field(default_factory=dict)
     """Overrides of the product's limits, by dotted name."""
     choices: dict[str, int] = field(default_factory=dict)
@@ -286,6 +290,10 @@ def draw(seed: int, profile: str = "long") -> Params:
     space = root.fork(SHORT_DISKS)
     if profile == "long" and space.chance(1, 4):
         enable_low_disk_space(params, space)
+    if root.fork("lease checkpoints").chance(1, 3):
+        params.lease_checkpoints = True
+        params.bounds["kvstore.store.node.lease_checkpoints.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
+        params.bounds["kvstore.store.node.lease_checkpoints.LEASE_CHECKPOINT_SCAN_S"] = 0.0
     if profile != "canary" and root.fork("registry here").chance(1, 4):
         _registry(params, root.fork("registry"))
     return params
@@ -440,6 +448,20 @@ def _stalls(params: Params, rng: Prng) -> None:
     params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((1.5, 5.0))
 
 
+def _throttled(params: Params, rng: Prng) -> None:
+    params.nodes = rng.pick((1, 3, 3, 3, 5))
+    params.heartbeat_ms, params.lease_clients = 100, 6
+    params.network = NetworkParams(delay_ns=params.network.delay_ns)
+    params.slow_disk_per_mille, params.clock_rates_percent = 0, (100,)
+    params.slow_sync_ns = rng.pick((300, 500, 1_000, 2_000)) * MS
+    params.rates = {"slow syncs": 1.0, "transfer leader": rng.pick((0.0, 0.3, 3.0))}
+    params.choices.pop("apply.wait", None)
+    # With the longer timeout, a slow leader keeps its role throughout.
+    params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((5.0, 60.0))
+    if rng.chance(1, 2):
+        _registry(params, rng.fork("registry"))
+
+
 def _growth(params: Params, rng: Prng) -> None:
     _recoverable(params)
     params.nodes, params.grows_to = 1, rng.pick((3, 3, 4))
@@ -476,6 +498,7 @@ _VARIANTS: Final = {
     "edges": _edges,
     "disasters": _disasters,
     "stalls": _stalls,
+    "throttled": _throttled,
     "growth": _growth,
     "learners": _learners,
     "zookeeper": _zookeeper,

@@ -589,4 +589,4 @@ class Process:
         factor = rng.between(50, 200)
         if rng.chance(self.world.params.slow_disk_per_mille, 1000):
             factor *= rng.between(10, 100)
-        return min(spent_ns * factor // 100, SECOND)
+        return min(spent_ns * factor // 100, SECOND) + (self.disk.extra_ns if spent_ns else 0)

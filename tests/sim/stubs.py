@@ -21,6 +21,7 @@ from raft.state import ReadQueue
 from raft.types import NO_NODE, ConfState, Entry, EntryKind, HardState, Role
 from tests.linear.history import Operation, Outcome, Response, WatchRecord, WatchResponse
 from tests.sim.observer import Invariant, ViolationError
+from tests.sim.params import Params
 from tests.sim.prng import Prng
 from tests.support.memory_store import MemoryStore
 
@@ -47,6 +48,7 @@ class StubWorld:
     def __init__(self) -> None:
         self.now_ns = 0
         self.prng = Prng(1)
+        self.params = Params(1)
         self.processes: dict[str, StubProcess] = {}
         self.shared_state: dict[Any, Any] = {}
         self.election_ns = 1_000_000_000

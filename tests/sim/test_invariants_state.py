@@ -43,6 +43,7 @@ from tests.sim.invariants.i38_no_early_lease_expiry import NoEarlyLeaseExpiry
 from tests.sim.invariants.i39_expiry_in_own_term import ExpiryInOwnTerm
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
 from tests.sim.invariants.i54_no_renewal_after_revocation import NoRenewalAfterRevocation
+from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, expect_violation
@@ -608,3 +609,23 @@ def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> Non
     renew()
     with expect_violation("I54"):
         respond(60)
+
+
+def test_i59_slow_disks_delay_expiry_by_a_few_syncs(world: StubWorld) -> None:
+    world.params.slow_sync_ns = S // 2
+    one = StubProcess(world)
+    one.core.try_renew = one.core.renew_lease = one.core.renew_many = lambda *_: 10
+    invariant = make(BoundedExpiry, world)
+    invariant.started(one)
+    world.now_ns = S
+    one.raft.lead(2)
+    invariant.changed(one)
+    apply(one, grant(7, 10), watchers=[invariant])
+    world.now_ns = 16 * S  # The limit is the TTL, an election timeout, six syncs and a second.
+    invariant.stepped(one)
+    one.core.try_renew(7)
+    world.now_ns = 31 * S
+    invariant.stepped(one)
+    world.now_ns = 32 * S
+    with expect_violation("I59"):
+        invariant.stepped(one)

@@ -1,8 +1,9 @@
-"""Tests that stalls and suspends neither expire leases early nor revive expired ones."""
+"""Tests that stalls and suspends neither expire leases early or too late, nor revive them."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -37,8 +38,8 @@ class KeepAlives:
     def _received(self, body: bytes) -> None:
         self.ttls.append(rpc_pb2.LeaseKeepAliveResponse.FromString(body).TTL)
 
-    def send(self) -> None:
-        self._stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=LEASE).SerializeToString())
+    def send(self, lease_id: int = LEASE) -> None:
+        self._stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
 
 
 @pytest.mark.parametrize("wall_step_s", [0, -3600])
@@ -129,3 +130,161 @@ def test_a_steady_round_trip_time_does_not_slow_the_lease_clock(renewed: bool) -
             sim.run(0.05)
         assert sim.leader is leader
         assert (LEASE in leader.machine.leases) == renewed
+
+
+def write_while(sim, member, seconds, every_s=0.1, each=lambda: None):
+    """Writes through `member` for a while, without waiting for the responses."""
+    for _ in range(round(seconds / every_s)):
+        sim.send(member, "KV/Put", rpc_pb2.PutRequest(key=b"other"))
+        each()
+        sim.run(every_s)
+
+
+@pytest.mark.parametrize("every_s", [0.25, 1.25])
+@pytest.mark.parametrize("slow", ["leader", "all"])
+def test_slow_disks_delay_expiry_by_a_few_syncs(slow, every_s) -> None:
+    """The long election timeout keeps the slow leader in place."""
+    with directed(3, heartbeat_ms=100, election_ms=3_000) as sim:
+        leader = sim.leader
+        follower = next(each for each in sim.members if each is not leader)
+        grant(sim, 5)
+        grant(sim, 5, LEASE + 1)
+        for member in sim.members if slow == "all" else [leader]:
+            member.disk.extra_ns = 1_000 * MS
+        client = KeepAlives(sim, follower)
+        write_while(sim, follower, 5, every_s, client.send)
+        assert set(follower.machine.leases) == {LEASE, LEASE + 1}
+        write_while(sim, follower, 5, every_s, client.send)
+        assert sim.leader is leader
+        assert set(follower.machine.leases) == {LEASE}
+        assert set(client.ttls) == {5}
+
+
+def test_repeated_pauses_of_the_leader_do_not_add_up() -> None:
+    with directed(1) as sim:
+        leader = sim.leader
+        grant(sim, 3)
+        grant(sim, 3, LEASE + 1)
+        client = KeepAlives(sim, leader)
+        for _ in range(6):
+            leader.pause(suspend=False)
+            client.send()
+            sim.run(0.9)
+            leader.resume()
+            sim.run(0.1)
+        assert set(leader.machine.leases) == {LEASE}
+
+
+@pytest.mark.parametrize("members", [3, 5])
+def test_a_leader_with_a_slow_disk_hands_over_to_a_member_with_a_fast_one(members) -> None:
+    with directed(members, heartbeat_ms=100, election_ms=1_000) as sim:
+        old = sim.leader
+        term = old.raft.term
+        slow = [old, *(each for each in sim.members if each is not old)][: members // 2]
+        for member in slow:
+            member.disk.extra_ns = 600 * MS
+        write_while(sim, old, 3, 0.5)
+        assert sim.leader is old
+        write_while(sim, old, 15, 0.5)
+        assert sim.leader not in slow
+        assert sim.leader.raft.term == term + 1
+
+
+@pytest.mark.parametrize("every_s", [0.25, 1.1])
+@pytest.mark.parametrize("syncs_ms", [(700, 700, 700), (900, 600, 600), (120, 90, 90)])
+def test_leadership_stays_while_all_disks_are_slow(syncs_ms, every_s) -> None:
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        leader = sim.leader
+        term = leader.raft.term
+        members = sorted(sim.members, key=lambda each: each is not leader)
+        for member, sync_ms in zip(members, syncs_ms, strict=True):
+            member.disk.extra_ns = sync_ms * MS
+        write_while(sim, leader, 22, every_s)
+        assert (sim.leader, leader.raft.term) == (leader, term)
+
+
+def test_occasional_slow_syncs_do_not_move_leadership() -> None:
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        leader = sim.leader
+        for _ in range(6):
+            leader.disk.extra_ns = 1_400 * MS
+            write_while(sim, leader, 0.25, 0.25)
+            leader.disk.extra_ns = 0
+            write_while(sim, leader, 2.5, 0.25)
+        assert sim.leader is leader
+
+
+def expire_many(sim, count):
+    """Lets many leases reach their deadline, and returns one that is not revoked yet."""
+    for lease_id in range(100, 100 + count):
+        grant(sim, 2, lease_id)
+    sim.run(2.5)
+    left = sorted(sim.leader.machine.leases.keys() - {LEASE})
+    assert len(left) > count // 2
+    return left[-1]
+
+
+@patch("kvstore.store.node.lease_deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> None:
+    with directed(3) as sim:
+        member = next(each for each in sim.members if (each is sim.leader) == (through == "leader"))
+        grant(sim, 60)
+        expired = expire_many(sim, 20)
+        client = KeepAlives(sim, member)
+        client.send(expired)
+        client.send()
+        sim.until(lambda: len(client.ttls) == 2, 0.5)
+        assert client.ttls == [0, 60]
+        assert expired not in sim.leader.machine.leases
+
+
+@patch("kvstore.store.node.lease_deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batch() -> None:
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        follower = next(each for each in sim.members if each is not sim.leader)
+        grant(sim, 60)
+        expired = expire_many(sim, 20)
+        for member in sim.members:
+            member.disk.extra_ns = 1_000 * MS
+        ttls = {}
+
+        def renew():
+            for each in (expired, LEASE):
+                follower.node.lease_keep_alive(
+                    each, lambda ttl, _, id_=each: ttls.update({id_: ttl})
+                )
+
+        follower.loop.call_soon(renew)
+        sim.run(0.3)
+        assert ttls == {LEASE: 60}
+        sim.until(lambda: ttls.get(expired) == 0, 3)
+        assert expired not in sim.leader.machine.leases
+
+
+def test_a_deposed_leader_forwards_a_renewal_without_waiting_for_its_disk() -> None:
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        old = sim.leader
+        follower = next(each for each in sim.members if each is not old)
+        grant(sim, 2)
+        old.hang_disk(Hang.BEFORE)
+        write_while(sim, follower, 0.1)
+        client = KeepAlives(sim, old)
+        client.send()
+        sim.run(0.1)
+        assert client.ttls == []
+        old.loop.call_soon(old.raft.transfer_leader, follower.member_id)
+        sim.until(lambda: client.ttls == [2], 0.5)
+
+
+def test_a_defragmentation_without_writes_is_a_stall() -> None:
+    """No entry is waiting, but a renewal's permission check could not read the store."""
+    with directed(1) as sim:
+        leader = sim.leader
+        grant(sim, 2)
+        leader.running.copies.stalled_until_ns = sim.world.now_ns + 4_000 * MS
+        done = sim.call(leader, "Maintenance/Defragment", rpc_pb2.DefragmentRequest())
+        assert done.status is CallStatus.OK
+        sim.run(1.5)
+        assert LEASE in leader.machine.leases
+        sim.until(lambda: LEASE not in leader.machine.leases, 1)

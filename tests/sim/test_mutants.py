@@ -66,10 +66,11 @@ KNOWN: dict[str, int] = {
     "M46": 1,
     "M47": 3,
     "M48": 4,
+    "M49": 8,
 }
 """For each mutant, a seed of its profile that detects it, usually within a second."""
 
-QUICK = {"M2", "M7", "M8", "M11", "M14", "M19", "M20", "M27", "M29", "M35", "M39", "M41"}
+QUICK = {"M2", "M7", "M8", "M11", "M14", "M19", "M20", "M27", "M29", "M35", "M39", "M41", "M49"}
 """The sample of mutants that runs on every change. The others run nightly."""
 
 NEARBY = 30
@@ -97,7 +98,7 @@ def hunt(number: str, seeds_max: int) -> int | None:
 
 
 def test_every_mutant_has_a_known_seed() -> None:
-    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 49)}
+    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 50)}
 
 
 def test_every_mutant_can_be_injected() -> None:

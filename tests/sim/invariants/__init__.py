@@ -63,6 +63,7 @@ from tests.sim.invariants.i55_revoked_permissions import RevokedPermissionsDenie
 from tests.sim.invariants.i56_leaders_can_write import LeadersCanWrite
 from tests.sim.invariants.i57_timely_renewals_protect import TimelyRenewalsProtect
 from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
+from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
 from tests.sim.observer import Invariant
 from tests.sim.oracle import Oracle
 
@@ -126,5 +127,6 @@ ALL: tuple[type[Invariant], ...] = (
     LeadersCanWrite,
     TimelyRenewalsProtect,
     BackupsAreComplete,
+    BoundedExpiry,
     Oracle,
 )

@@ -94,7 +94,9 @@ class TimelyRenewalsProtect(Invariant):
             return False
         granted_ns, ttl_ns = self._grants[lease_id]
         key = (term, lease_id)
-        since_ns = max(granted_ns, self._elected.get(term, 0), self._renewed.get(key, 0))
+        # With checkpoints, a new leader need not restart the TTL. I38 covers that case.
+        elected_ns = 0 if self.world.params.lease_checkpoints else self._elected.get(term, 0)
+        since_ns = max(granted_ns, elected_ns, self._renewed.get(key, 0))
         return self._pending[key] > 0 or self.world.now_ns < since_ns + ttl_ns
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:

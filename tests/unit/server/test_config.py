@@ -103,7 +103,7 @@ def test_full_member_configuration_is_parsed() -> None:
         (["--auto-compaction-retention=-1"], "must not be negative"),
         (["--feature-gates=Nope=true"], "unknown feature gate"),
         (["--feature-gates=CompactHashChek=true"], "did you mean CompactHashCheck?"),
-        (["--feature-gates=LeaseCheckpoint=true"], "is not supported"),
+        (["--feature-gates=SetMemberLocalAddr=true"], "is not supported"),
         (["--feature-gates=CompactHashCheck"], "requires =true"),
         (["--log-level=loud"], "debug or info"),
         (["--logger=capnslog"], "must be zap"),

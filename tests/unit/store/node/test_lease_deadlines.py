@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
-from kvstore.store.node.lease_deadlines import Lessor, minimum_ttl_s
+from kvstore.store.node.lease_deadlines import DEFERRED, Lessor, minimum_ttl_s
 from kvstore.store.node.limits import (
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
@@ -216,3 +216,32 @@ def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
     lessor.due(100.1)
     lessor.due(100.2)
     assert sorted(checked) == list(range(12_000))
+
+
+def test_a_renewal_that_waits_for_its_checkpoint_keeps_the_lease_alive() -> None:
+    lessor, _ = lessor_with({1: 10})
+    lessor.restore([(1, 3)], 0.0)
+    assert lessor.remaining_s(1, 0.0) == 4.0
+    results = renewed(lessor, 1, 2.0)
+    assert (results, lessor.renewed_checkpoints()) == ([], [1])
+    assert not lessor.begin_checkpoint(1)
+    assert lessor.due(60.0) == []
+    lessor.cleared([1], 60.0)
+    assert results == [(10, None)]
+    assert (lessor.due(69.0), lessor.due(71.0)) == ([], [1])
+
+
+def test_a_checkpoint_does_not_shorten_a_lease_whose_renewal_has_arrived() -> None:
+    lessor, _ = lessor_with({1: 10, 2: 10})
+    lessor.received([1], 0.5)
+    lessor.restore([(1, 3), (2, 3)], 1.0)
+    assert lessor.due(6.0) == [2]
+
+
+def test_a_batch_that_does_not_wait_defers_only_the_leases_that_need_an_entry() -> None:
+    lessor, _ = lessor_with({1: 1, 2: 10, 3: 10})
+    lessor.restore([(3, 9)], 0.0)
+    results = Results()
+    lessor.renew_many([1, 2, 3, 4], 5.0, results, wait=False)
+    assert results.all == [([DEFERRED, 10, DEFERRED, 0], None)]
+    assert (lessor.due(5.0), lessor.renewed_checkpoints()) == ([1], [3])
