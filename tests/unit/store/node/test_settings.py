@@ -34,6 +34,7 @@ ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "compact_hash_check_s": (0.2, 0.0),
     "corrupt_check_s": (0.0, 0.3),
     "initial_corrupt_check": (True, False),
+    "lease_checkpoints": (True, False),
     "strict_reconfig_check": (False, True),
     "max_learners": (3, 2),
     "learner_serves": (True, False),

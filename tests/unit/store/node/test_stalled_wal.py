@@ -44,7 +44,8 @@ def test_leader_with_stalled_disk_transfers_leadership_and_catches_up_later() ->
     assert stalled.core.machine.revision == one.core.machine.revision == 101
 
 
-def test_intermittently_slow_disk_causes_no_leader_change() -> None:
+@pytest.mark.parametrize("intermittently", [True, False])
+def test_slow_writes_cause_a_leader_change_only_if_they_persist(intermittently: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     for _ in range(5):
@@ -55,8 +56,11 @@ def test_intermittently_slow_disk_causes_no_leader_change() -> None:
         leader.finish_write()
         cluster.tick()
         assert outcome.error is None
-    assert leader.core.is_leader
-    assert leader.core.leader_changes == 1
+        if intermittently:
+            cluster.put(leader, b"fast")
+            cluster.tick()
+    assert leader.core.is_leader == intermittently
+    assert leader.core.leader_changes == (1 if intermittently else 2)
 
 
 @pytest.mark.parametrize("leads", [True, False])

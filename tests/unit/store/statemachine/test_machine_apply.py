@@ -108,8 +108,14 @@ def test_unknown_command_kind_is_fatal(bench: Bench) -> None:
     assert bench.machine.applied_index == 0
 
 
-_INTERNAL_KINDS = (7, 9, 10, 12, 20, 21, 22, 40, 41, 60)
+_INTERNAL_KINDS = (7, 9, 10, 12, 13, 20, 21, 22, 40, 41, 60)
 """The kinds whose payload is not a client request."""
+
+
+def test_corrupt_checkpoints_are_fatal(bench: Bench) -> None:
+    entry = Entry(1, 1, EntryKind.NORMAL, encode(CommandKind.LEADER_CHECKPOINTS, 1, bytes(9)))
+    with pytest.raises(CommandError, match="invalid lease checkpoints of 9 bytes"):
+        finish(bench.machine.begin([entry]))
 
 
 @pytest.mark.parametrize("kind", [kind for kind in CommandKind if kind not in _INTERNAL_KINDS])

@@ -64,6 +64,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("CLUSTER_VERSION", 10),
         ("LEASE_CHECKPOINT", 11),
         ("FEATURES", 12),
+        ("LEADER_CHECKPOINTS", 13),
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),
