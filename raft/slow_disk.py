@@ -6,6 +6,9 @@ clients and all lease renewals wait for its disk.
 One entry at a time is timed from its proposal until it is committed, and until the leader has
 written it. With equally slow disks, each takes between one and two writes, so a ratio of four
 cannot occur and leadership does not move in circles.
+
+The leader stays while a commit takes half an election timeout or more. An election takes two writes
+in sequence, so the others might never complete one, and a slow leader is better than none.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ class SlowDiskDetector:
 
     __slots__ = (
         "_commit_ticks",
+        "_election_ticks",
         "_index",
         "_last_index",
         "_own_ticks",
@@ -37,9 +41,10 @@ class SlowDiskDetector:
         "detections",
     )
 
-    def __init__(self, threshold_ticks: int) -> None:
+    def __init__(self, threshold_ticks: int, election_ticks: int) -> None:
         """A disk is persistently slow once its slow writes add up to `threshold_ticks`."""
         self._threshold_ticks = threshold_ticks
+        self._election_ticks = election_ticks
         self._last_index = 0
         """The last index of the log at the previous tick."""
         self._index = 0
@@ -75,7 +80,8 @@ class SlowDiskDetector:
             self._slow_ticks //= 2
             return NO_NODE
         self._slow_ticks += min(self._own_ticks, -(-self._threshold_ticks // _SAMPLES_MIN))
-        if self._slow_ticks < self._threshold_ticks * min(1 << self.detections, _BACKOFF_MAX):
+        threshold_ticks = self._threshold_ticks * min(1 << self.detections, _BACKOFF_MAX)
+        if self._slow_ticks < threshold_ticks or 2 * self._commit_ticks >= self._election_ticks:
             return NO_NODE
         self._slow_ticks = 0
         self.detections += 1

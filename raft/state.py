@@ -194,7 +194,7 @@ class State:
         stable."""
         self.pace = Pace(config.max_uncommitted_bytes, config.election_ticks)
         """Limits `uncommitted_bytes`."""
-        self.slow_disk = SlowDiskDetector(self.write_timeout_ticks)
+        self.slow_disk = SlowDiskDetector(self.write_timeout_ticks, config.election_ticks)
         self.transferee = NO_NODE
         self.transfer_elapsed = 0
         self.offered = False

@@ -203,6 +203,22 @@ def test_leadership_stays_while_all_disks_are_slow(syncs_ms, every_s) -> None:
         assert (sim.leader, leader.raft.term) == (leader, term)
 
 
+def test_a_slow_leader_stays_if_the_others_are_too_slow_to_elect_a_new_one() -> None:
+    """An election takes two syncs, which here is longer than any election timeout."""
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        old = sim.leader
+        term = old.raft.term
+        others = [each for each in sim.members if each is not old]
+        for member in sim.members:
+            member.disk.extra_ns = (4_800 if member is old else 1_050) * MS
+        write_while(sim, others[0], 35, 1.25)
+        assert [each.raft.term for each in sim.members] == [term] * 3
+        for member in others:
+            member.disk.extra_ns = 300 * MS
+        write_while(sim, others[0], 20, 1.25)
+        assert sim.leader in others
+
+
 def test_occasional_slow_syncs_do_not_move_leadership() -> None:
     with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
         leader = sim.leader

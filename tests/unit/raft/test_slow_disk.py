@@ -20,13 +20,21 @@ def writes_until_detection(detector, own_ticks, commit_ticks, most=200):
 
 @pytest.mark.parametrize(
     ("own_ticks", "commit_ticks", "writes"),
-    [(2, 0, None), (3, 0, 17), (45, 0, 3), (22, 5, None), (23, 5, 3), (40, 20, None)],
+    [
+        (2, 0, None),
+        (3, 0, 17),
+        (45, 0, 3),
+        (22, 5, None),
+        (23, 5, 3),
+        (40, 20, None),
+        (45, 6, None),
+    ],
 )
 def test_a_disk_must_be_much_slower_for_several_writes(own_ticks, commit_ticks, writes):
-    assert writes_until_detection(SlowDiskDetector(50), own_ticks, commit_ticks) == writes
+    assert writes_until_detection(SlowDiskDetector(50, 11), own_ticks, commit_ticks) == writes
 
 
 def test_each_transfer_doubles_the_threshold_up_to_a_limit():
-    detector = SlowDiskDetector(30)
+    detector = SlowDiskDetector(30, 10)
     counts = [writes_until_detection(detector, 10, 0) for _ in range(8)]
     assert counts == [3, 6, 12, 24, 48, 96, 192, 192]
