@@ -60,8 +60,12 @@ class SlowDiskDetector:
         """Discards the measurements after a change of role."""
         self._index = self._slow_ticks = 0
 
-    def tick(self, last_index: int, commit: int, stable: int, most_recent_peer: int) -> int:
-        """Returns a voter with a faster disk if this node should transfer leadership, or 0."""
+    def tick(self, last_index: int, commit: int, stable: int, up_to_date: list[int]) -> int:
+        """Returns a voter with a faster disk if this node should transfer leadership, or 0.
+
+        `up_to_date` lists the voters that have every committed entry. Successive transfers
+        try them in turn, because one may be unable to campaign.
+        """
         is_new, self._last_index = last_index > self._last_index, last_index
         if not self._index:
             if not is_new:
@@ -72,8 +76,8 @@ class SlowDiskDetector:
             self._own_ticks += 1
             if commit < self._index:
                 self._commit_ticks += 1
-            elif self._successor == NO_NODE:
-                self._successor = most_recent_peer
+            elif self._successor == NO_NODE and up_to_date:
+                self._successor = up_to_date[self.detections % len(up_to_date)]
             return NO_NODE
         self._index = 0
         if self._own_ticks < _RATIO * self._commit_ticks + _MARGIN_TICKS:

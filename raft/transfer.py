@@ -83,8 +83,8 @@ def leave_hung_disk(state: State) -> None:
 def leave_slow_disk(state: State) -> None:
     """Transfers leadership if the disk is persistently slow. Called on every tick of a leader."""
     log, progress = state.log, state.progress
-    most_recent = max(state.conf.voters, key=lambda peer: progress[peer].match)
-    successor = state.slow_disk.tick(log.last_index, log.commit, log.stable, most_recent)
+    up_to_date = [peer for peer in state.conf.voters if progress[peer].match >= log.commit]
+    successor = state.slow_disk.tick(log.last_index, log.commit, log.stable, up_to_date)
     if successor != state.id and successor in state.conf.voters and state.transferee == NO_NODE:
         transfer_leader(state, successor)
 

@@ -219,6 +219,18 @@ def test_a_slow_leader_stays_if_the_others_are_too_slow_to_elect_a_new_one() -> 
         assert sim.leader in others
 
 
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_slow_leader_tries_another_successor_if_one_does_not_campaign(position) -> None:
+    """A member that is low on disk space replicates entries, but does not campaign."""
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        old = sim.leader
+        others = [each for each in sim.members if each is not old]
+        others.pop(position).raft.abstain(True)
+        old.disk.extra_ns = 1_000 * MS
+        write_while(sim, others[0], 25, 0.5)
+        assert sim.leader is others[0]
+
+
 def test_occasional_slow_syncs_do_not_move_leadership() -> None:
     with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
         leader = sim.leader

@@ -13,7 +13,7 @@ def writes_until_detection(detector, own_ticks, commit_ticks, most=200):
         index = detector._last_index + 1
         for tick in range(own_ticks + 1):
             commit, stable = index - (tick < commit_ticks), index - (tick < own_ticks)
-            if detector.tick(index, commit, stable, PEER) == PEER:
+            if detector.tick(index, commit, stable, [PEER]) == PEER:
                 return count
     return None
 
