@@ -3,6 +3,52 @@
 # Members are scraped by a job whose name contains "kvstore". Members with the same `cluster`,
 # `namespace` and `job` labels form one cluster; the first two labels are optional.
 groups:
+  - name: kvstore-clusters
+    rules:
+      - alert: KvstoreClusterDown
+        expr: max by (cluster, namespace, job) (up{job=~".*kvstore.*"}) == 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape any member of {{ $labels.job }}.
+          description: All members are stopped or unreachable, so clients probably cannot connect.
+          runbook_url: docs/how-to/troubleshooting.md#member-down-or-no-leader
+
+      # `absent` alone would miss one of several clusters, so each is remembered for a day.
+      - alert: KvstoreClusterMissing
+        expr: |
+          (
+            group by (cluster, namespace, job) (
+              last_over_time(etcd_server_has_leader{job=~".*kvstore.*"}[1d])
+            ) unless on (cluster, namespace, job) up{job=~".*kvstore.*"}
+          ) or on () absent(up{job=~".*kvstore.*"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus has no targets for {{ or $labels.job "any kvstore cluster" }}.
+          description: All pods are pending or deleted, or service discovery no longer finds them.
+          runbook_url: docs/how-to/troubleshooting.md#member-down-or-no-leader
+
+      # Counting targets would include learners and omit members that have no target. The range
+      # keeps the alert active while the remaining members crash and restart. A learner holds no
+      # elections, so it can still report a leader that is gone.
+      - alert: KvstoreQuorumLost
+        expr: |
+          group by (cluster, namespace, job) (
+            last_over_time(etcd_server_has_leader{job=~".*kvstore.*"}[3m]) == 0
+          ) unless on (cluster, namespace, job) (
+            etcd_server_has_leader == 1 unless etcd_server_is_learner == 1
+          )
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: No voting member of {{ $labels.job }} has a leader.
+          description: Writes and linearizable reads fail until a majority is connected again.
+          runbook_url: docs/how-to/troubleshooting.md#member-down-or-no-leader
+
   - name: kvstore-members
     rules:
       - alert: KvstoreMemberDown
@@ -104,6 +150,19 @@ groups:
           summary: The store of {{ $labels.job }} has reached its quota.
           description: All members reject puts and new leases until the NOSPACE alarm is disarmed.
           runbook_url: docs/how-to/troubleshooting.md#database-space-exceeded-nospace
+
+      - alert: KvstoreClusterCorrupt
+        expr: |
+          max by (cluster, namespace, job) (
+            etcd_debugging_server_alarms{job=~".*kvstore.*", alarm_type="CORRUPT"}
+          ) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A member of {{ $labels.job }} has data that differs from the others'.
+          description: All members reject writes until the CORRUPT alarm is disarmed.
+          runbook_url: docs/how-to/troubleshooting.md#corrupt-cluster-corrupt
 
   - name: kvstore-certificates
     rules:

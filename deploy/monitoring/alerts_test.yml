@@ -3,9 +3,165 @@ rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
+  - name: one of two clusters is down
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 0x20
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale
+      - series: 'up{job="kvstore", namespace="a", instance="2"}'
+        values: 1 1 0x20
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="2"}'
+        values: 1 1 stale
+      - series: 'up{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterDown", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterDown", job="kvstore", namespace="a"}', value: 1}
+
+  - name: one of two clusters loses its targets, and gets them back
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale _x20 1x5
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale _x20 1x5
+      - series: 'up{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 6m
+        exp_samples: []
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterMissing", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterMissing", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 23m
+        exp_samples: []
+
+  - name: the only cluster is still missing after a day
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale
+    promql_expr_test:
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterMissing", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterMissing"}', value: 1}
+
+  - name: the quorum is lost, the last voter keeps crashing, and a learner still reports a leader
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1 1 stale
+      - series: 'up{job="kvstore", namespace="a", instance="2"}'
+        values: 1 1 1 0 1 0 1 0 1 0
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="2"}'
+        values: 1 1 0 stale 0 stale 0 stale 0 stale
+      - series: 'up{job="kvstore", namespace="a", instance="learner"}'
+        values: 1x9
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="learner"}'
+        values: 1x9
+      - series: 'etcd_server_is_learner{job="kvstore", namespace="a", instance="learner"}'
+        values: 1x9
+      - series: 'up{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="KvstoreQuorumLost", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="KvstoreQuorumLost", job="kvstore", namespace="a"}', value: 1}
+
+  - name: a rolling restart pages for neither three members nor one
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1 0 stale 1x12
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1 stale _ 0 1x11
+      - series: 'up{job="kvstore", namespace="a", instance="2"}'
+        values: 1x4 0 stale 1x8
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="2"}'
+        values: 1x3 0 stale _ 1x8
+      - series: 'up{job="kvstore", namespace="a", instance="3"}'
+        values: 1x8 0 stale 1x4
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="3"}'
+        values: 1x3 0 1x3 stale _ 1x4
+      - series: 'up{job="kvstore", namespace="b", instance="1"}'
+        values: 1 1 0 stale 1x11
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="b", instance="1"}'
+        values: 1 0 stale _ 1x11
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[15m])
+        eval_time: 15m
+        exp_samples: []
+
+  - name: a CORRUPT alarm raises one alert, in its own cluster
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore", namespace="a", instance="1"}'
+        values: 1x5
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="a", instance="1"}'
+        values: 1x5
+      - series: 'etcd_debugging_server_alarms{job="kvstore", namespace="a", instance="1", alarm_type="CORRUPT"}'
+        values: 1 1 1 0
+      - series: 'etcd_debugging_server_alarms{job="kvstore", namespace="a", instance="2", alarm_type="CORRUPT"}'
+        values: 1 1 1 0
+      - series: 'up{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+      - series: 'etcd_server_has_leader{job="kvstore", namespace="b", instance="1"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="KvstoreClusterCorrupt", job="kvstore", namespace="a"}', value: 1}
+      - expr: count by (alertname, job, namespace) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 3m
+        exp_samples: []
+
   - name: a member is down or has no leader; other jobs and short elections are ignored
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - {series: 'etcd_server_has_leader{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'up{job="kvstore", instance="a"}'
         values: 0x10
       - series: 'up{job="etcd", instance="a"}'
@@ -30,6 +186,8 @@ tests:
   - name: a member without a target is unreachable; one whose scrape fails is reported only as down
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - {series: 'up{job="kvstore-2", instance="d"}', values: 1x5}
       - series: 'etcd_network_known_peers{job="kvstore", instance="a", Remote="b"}'
         values: 1x5
       - series: 'etcd_network_active_peers{job="kvstore", instance="a", Remote="b"}'
@@ -50,6 +208,7 @@ tests:
   - name: a stuck learner lags; one that trails a busy leader, or belongs to another cluster, does not
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'etcd_server_proposals_committed_total{job="kvstore", instance="a"}'
         values: 0+600000x20
       - series: 'etcd_server_is_learner{job="kvstore", instance="stuck"}'
@@ -78,6 +237,7 @@ tests:
   - name: a member that is fenced by a stalled disk does not report a full one
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_disk_stalled{job="kvstore", instance="a"}'
         values: 1x5
       - series: 'kvstore_member_fenced{job="kvstore", instance="a"}'
@@ -93,6 +253,7 @@ tests:
   - name: a disk is full at 200 MiB, and at 300 MiB only while the member is fenced
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_disk_free_bytes{job="kvstore", instance="a"}'
         values: 209715200x5
       - series: 'kvstore_member_fenced{job="kvstore", instance="a"}'
@@ -115,6 +276,7 @@ tests:
   - name: 2 GiB of free space is low for a 2 GiB store only
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_disk_free_bytes{job="kvstore", instance="a"}'
         values: 2147483648x15
       - series: 'etcd_mvcc_db_total_size_in_bytes{job="kvstore", instance="a"}'
@@ -135,6 +297,7 @@ tests:
   - name: all members report an alarm, which raises one alert
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'etcd_debugging_server_alarms{job="kvstore", instance="a", alarm_type="NOSPACE"}'
         values: 1x5
       - series: 'etcd_debugging_server_alarms{job="kvstore", instance="b", alarm_type="NOSPACE"}'
@@ -148,6 +311,7 @@ tests:
   - name: certificates with 1, 10 and 30 days left, and broken files
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_certificate_expiry_timestamp_seconds{job="kvstore", instance="a"}'
         values: 86400x15
       - series: 'kvstore_certificate_expiry_timestamp_seconds{job="kvstore", instance="b"}'
@@ -172,6 +336,7 @@ tests:
   - name: backups are too old only once no member knows of a recent one
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_backup_age_seconds{job="kvstore", instance="a"}'
         values: 0+60x40
       - series: 'kvstore_backup_age_seconds{job="kvstore", instance="partitioned"}'
@@ -190,6 +355,7 @@ tests:
   - name: a failed backup is reported for an hour
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_backup_failures_total{job="kvstore", instance="a"}'
         values: 0 0 1x80
     promql_expr_test:
@@ -207,6 +373,7 @@ tests:
   - name: self-preservation raises one alert for the cluster
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_services_in_self_preservation{job="kvstore", instance="a"}'
         values: 1 1 1 0
       - series: 'kvstore_services_in_self_preservation{job="kvstore", instance="b"}'
@@ -223,6 +390,7 @@ tests:
   - name: a service stays unavailable when its last instance expires
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_services_unavailable{job="kvstore", instance="a"}'
         values: 1 0x5
       - series: 'kvstore_services_lost{job="kvstore", instance="a"}'
@@ -242,6 +410,7 @@ tests:
   - name: a proxy that moves to another member keeps its alert
     interval: 1m
     input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
       - series: 'kvstore_xds_clients_rejecting{job="kvstore", instance="a"}'
         values: 1 1 1 0x7
       - series: 'kvstore_xds_clients_rejecting{job="kvstore", instance="b"}'

@@ -15,12 +15,14 @@ import grpc
 import pytest
 
 from kvstore.client import Client, mesh
+from kvstore.client.call import Effect, Unary, as_is
+from kvstore.pb.rpc_pb2 import AlarmRequest
 from tests.process.test_hung_disk import cluster_of, flag, hang
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import Envoy
 from tests.support.fault_cluster import cli, fill_disk, mounted
 from tests.support.joining import add_learner
-from tests.support.monitoring import MONITORING, Prometheus, dashboard_queries, prometheus
+from tests.support.monitoring import MONITORING, Prometheus, dashboard_queries, prometheus, set_targets
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.time_limits import until
@@ -63,9 +65,39 @@ def test_member_down_and_no_leader(tmp_path: Path) -> None:
         victim.kill()
         assert monitor.fires("KvstoreMemberDown")["labels"]["instance"] in victim.http
         assert monitor.fires("KvstoreNoLeader")["labels"]["instance"] in survivor.http
+        monitor.fires("KvstoreQuorumLost")
+        assert not monitor.alerts("KvstoreClusterDown")
         victim.start()
         monitor.resolves("KvstoreMemberDown")
         monitor.resolves("KvstoreNoLeader")
+        monitor.resolves("KvstoreQuorumLost")
+
+
+def test_the_whole_cluster_is_down_and_then_loses_its_targets(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, prometheus(tmp_path, cluster) as monitor:
+        assert_quiet(monitor)
+        cluster.servers[0].kill()
+        monitor.fires("KvstoreClusterDown")
+        set_targets(tmp_path, [])
+        alert = monitor.fires("KvstoreClusterMissing", timeout_s=60)
+        assert alert["annotations"]["summary"] == "Prometheus has no targets for kvstore."
+        cluster.servers[0].start()
+        set_targets(tmp_path, cluster.servers)
+        until(lambda: not monitor.query("ALERTS"), "all alerts are resolved", 60)
+
+
+def test_corrupt_alarm(tmp_path: Path) -> None:
+    with (
+        make_cluster(tmp_path) as cluster,
+        prometheus(tmp_path, cluster) as monitor,
+        Client(cluster.endpoints, timeout=30) as client,
+    ):
+        assert_quiet(monitor)
+        request = AlarmRequest(action="ACTIVATE", memberID=1, alarm="CORRUPT")
+        client.call(Unary.of(request, Effect.REPEATABLE, as_is))
+        monitor.fires("KvstoreClusterCorrupt")
+        run(cluster, "alarm disarm")
+        monitor.resolves("KvstoreClusterCorrupt")
 
 
 def test_member_without_a_target(tmp_path: Path) -> None:

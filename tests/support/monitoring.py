@@ -6,7 +6,7 @@ import json
 import subprocess
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from typing import Any
 import yaml
 
 from tests.support.builds import ROOT
-from tests.support.servers import Cluster, free_ports
+from tests.support.servers import Cluster, Server, free_ports
 from tests.support.time_limits import until
 from tests.support.tools import require
 
@@ -80,13 +80,21 @@ class Prometheus:
         until(lambda: not self.alerts(name), f"{name} is resolved")
 
 
+def set_targets(directory: Path, servers: Sequence[Server]) -> None:
+    """Sets the members that service discovery finds."""
+    targets = [f"127.0.0.1:{server.http_port}" for server in servers]
+    (directory / "targets.new").write_text(json.dumps([{"targets": targets}]))
+    (directory / "targets.new").replace(directory / "targets.json")
+
+
 @contextmanager
 def prometheus(directory: Path, cluster: Cluster) -> Iterator[Prometheus]:
     """Runs the shipped configuration, changing only the targets, the intervals and `for`."""
     config, rules = load("prometheus.yml"), load("alerts.yml")
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "500ms"}
-    targets = [f"127.0.0.1:{server.http_port}" for server in cluster.servers]
-    config["scrape_configs"][0]["static_configs"] = [{"targets": targets}]
+    del config["scrape_configs"][0]["static_configs"]
+    config["scrape_configs"][0]["file_sd_configs"] = [{"files": ["targets.json"]}]
+    set_targets(directory, cluster.servers)
     for group in rules["groups"]:
         for rule in group["rules"]:
             rule["for"] = "1s"
@@ -97,7 +105,8 @@ def prometheus(directory: Path, cluster: Cluster) -> Iterator[Prometheus]:
     with subprocess.Popen(command, cwd=directory) as process:
         try:
             client = Prometheus(address)
-            until(lambda: client.has_scraped(len(targets)), "Prometheus has scraped all members")
+            members = len(cluster.servers)
+            until(lambda: client.has_scraped(members), "Prometheus has scraped all members")
             yield client
         finally:
             process.kill()
