@@ -94,6 +94,16 @@ class BackupJobs:
         deleted: list[str] = await self._run("prune", self._settings.timeout_s, verified=verified)
         return deleted
 
+    async def check(self, read_s: float) -> dict[str, Any]:
+        """Tries to read the latest backup. Returns the fields of a `BackupCheck` message."""
+        lineage = await self._read_lineage()
+        try:
+            return dict(
+                await self._run("check", _LIST_TIMEOUT_S + read_s, lineage=lineage, read_s=read_s)
+            )
+        except JobError as error:
+            return {"error": str(error)}
+
     async def _read_lineage(self) -> str:
         request = rpc_pb2.RangeRequest(key=LINEAGE_KEY, serializable=True)
         result: ReadResult = await awaited(lambda done: self._node.range(request, done))

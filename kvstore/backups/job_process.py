@@ -25,6 +25,7 @@ from typing import IO, Any, Final
 from kvstore.backups.destination import Destination, open_destination
 from kvstore.backups.errors import BackupError
 from kvstore.backups.objects import CHUNK_BYTES
+from kvstore.backups.readability import check_latest
 from kvstore.backups.retention import expired
 
 __all__ = ("run_job",)
@@ -47,6 +48,10 @@ def run_job(request: dict[str, Any], source: BufferedReader) -> object:
         s3_endpoint=settings["s3_endpoint"],
         key_file=settings["encryption_key_file"],
     )
+    if request["operation"] == "check":
+        return check_latest(
+            destination, request["cluster_id"], request["lineage"], request["read_s"]
+        )
     operation = {"find_last": _find_last, "save": _save, "prune": _prune}[request["operation"]]
     return operation(destination, request, source)
 
