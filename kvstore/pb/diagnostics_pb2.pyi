@@ -7,17 +7,19 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReportRequest(_message.Message):
-    __slots__ = ("metrics", "sample_ms", "scan_ms")
+    __slots__ = ("metrics", "sample_ms", "scan_ms", "backup_ms")
     METRICS_FIELD_NUMBER: _ClassVar[int]
     SAMPLE_MS_FIELD_NUMBER: _ClassVar[int]
     SCAN_MS_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_MS_FIELD_NUMBER: _ClassVar[int]
     metrics: bool
     sample_ms: int
     scan_ms: int
-    def __init__(self, metrics: bool = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ...) -> None: ...
+    backup_ms: int
+    def __init__(self, metrics: bool = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ..., backup_ms: _Optional[int] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup")
+    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup")
     class FlagsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +37,8 @@ class ReportResponse(_message.Message):
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     SCAN_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     HAS_BACKUP_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_REVISION_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     version: str
     platform: str
@@ -45,7 +49,21 @@ class ReportResponse(_message.Message):
     prefixes: _containers.RepeatedCompositeFieldContainer[PrefixSize]
     scan_complete: bool
     has_backup: bool
-    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: bool = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: bool = ..., has_backup: bool = ...) -> None: ...
+    backup_revision: int
+    backup: BackupCheck
+    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: bool = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: bool = ..., has_backup: bool = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ...) -> None: ...
+
+class BackupCheck(_message.Message):
+    __slots__ = ("name", "revision", "error", "complete")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    revision: int
+    error: str
+    complete: bool
+    def __init__(self, name: _Optional[str] = ..., revision: _Optional[int] = ..., error: _Optional[str] = ..., complete: bool = ...) -> None: ...
 
 class ClientActivity(_message.Message):
     __slots__ = ("host", "connections", "requests", "frames_sent")

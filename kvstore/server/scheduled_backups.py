@@ -47,7 +47,9 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
     _check_destination(settings)
 
     def component(context: ComponentContext) -> AbstractAsyncContextManager[None]:
-        scheduler = Scheduler(context.node, BackupJobs(context.node, backups), backups.interval_s)
+        jobs = BackupJobs(context.node, backups)
+        context.api.diagnostics.check_backup = jobs.check
+        scheduler = Scheduler(context.node, jobs, backups.interval_s)
         context.metrics.registry.register(scheduler)
         return scheduler.running()
 

@@ -22,7 +22,13 @@ from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import Envoy
 from tests.support.fault_cluster import cli, fill_disk, mounted
 from tests.support.joining import add_learner
-from tests.support.monitoring import MONITORING, Prometheus, dashboard_queries, prometheus, set_targets
+from tests.support.monitoring import (
+    MONITORING,
+    Prometheus,
+    dashboard_queries,
+    prometheus,
+    set_targets,
+)
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.time_limits import until

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import gzip
 import json
+import os
 import random
 import shutil
 import signal
@@ -12,6 +15,7 @@ import sys
 import tarfile
 import threading
 import time
+import urllib.request
 from pathlib import Path
 from typing import Any
 
@@ -144,6 +148,76 @@ def test_hung_and_dead_members(tmp_path: Path) -> None:
         report = examine(first.endpoint, "--command-timeout=5s")
         assert "has a quorum (1 of 3" in found(report, "quorum", "critical")
         assert "alarms" in found(report, "quota", "unknown")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("http", ["shared", "separate"])
+@pytest.mark.parametrize("security", ["plaintext", "tls", "certificates"])
+def test_lost_quorum_with_authentication(tmp_path: Path, security: str, http: str) -> None:
+    authority = CertificateAuthority(tmp_path / "ca")
+    issued = authority.issue()
+    cluster = make_cluster(tmp_path, size=2)
+    scheme = "http" if security == "plaintext" else "https"
+    tls = [] if security == "plaintext" else [f"--cacert={authority.file}"]
+    for server in cluster.servers:
+        url = f"{scheme}://{server.endpoint}"
+        flags = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--bcrypt-cost=4"]
+        if tls:
+            flags += [f"--cert-file={issued.cert}", f"--key-file={issued.key}"]
+        if security == "certificates":
+            flags += ["--client-cert-auth", f"--trusted-ca-file={authority.file}"]
+        if http == "separate":
+            flags.append(f"--listen-client-http-urls={scheme}://127.0.0.1:{free_ports(1)[0]}")
+        server.extra = tuple(flags)
+    if security == "certificates":
+        root = authority.issue("root")
+        tls += [f"--cert={root.cert}", f"--key={root.key}"]
+    survivor, lost = cluster.servers
+    endpoint = f"{scheme}://{survivor.endpoint}"
+    with cluster:
+        for command in ("user add root:pw", "auth enable", "user token create root --user=root:pw"):
+            arguments = [*command.split(), *tls, f"--endpoints={endpoint}", "--command-timeout=30s"]
+            result = CliRunner().invoke(cli, arguments)
+            assert result.exit_code == 0, result.output
+        wrong = examine(endpoint, *tls, "--user=root:wrong")
+        assert wrong["checks"]["quorum"]["status"] == "unknown"
+        lost.kill()
+
+        def is_leaderless() -> bool:
+            with urllib.request.urlopen(f"{survivor.http}/metrics", timeout=30) as response:
+                return b"etcd_server_has_leader 0" in response.read()
+
+        until(is_leaderless)
+        for login in (["--user=root:pw"], [f"--token={result.stdout.strip()}"], []):
+            report = examine(endpoint, *tls, *login, "--command-timeout=2s")
+            assert "no member that responds has a quorum" in found(report, "quorum", "critical")
+            assert "TLS flags" not in json.dumps(report)
+            assert report["checks"]["backups"]["status"] == "unknown"
+
+
+def test_the_latest_backup_is_read_by_the_member(tmp_path: Path) -> None:
+    destination, key = tmp_path / "CANARY-backups", tmp_path / "CANARY-key"
+    key.touch(0o600)
+    key.write_bytes(original := base64.b64encode(os.urandom(32)))
+    flags = [f"--backup-destination={destination}", f"--backup-encryption-key-file={key}"]
+    with make_cluster(tmp_path, extra=flags) as cluster:
+        until(lambda: "scheduled backup saved" in cluster.servers[0].log(), timeout_s=60)
+        (backup,) = destination.glob("*.enc")
+        report = examine(cluster.endpoints)
+        assert report["checks"]["backups"]["status"] == "ok"
+        assert f"read the latest backup, {backup.name[:40]}" in found(report, "backups", "info")
+
+        key.write_bytes(base64.b64encode(os.urandom(32)))
+        assert "is not in the key file" in found(examine(cluster.endpoints), "backups", "critical")
+        key.write_bytes(original)
+
+        backup.write_bytes(backup.read_bytes()[:-1])
+        report = examine(cluster.endpoints, f"--bundle={tmp_path}/bundle")
+        assert "is corrupt" in found(report, "backups", "critical")
+        assert b"CANARY" not in gzip.decompress((tmp_path / "bundle").read_bytes())
+
+        backup.unlink()
+        assert "not in any member's" in found(examine(cluster.endpoints), "backups", "critical")
 
 
 async def write_revisions(endpoints: str) -> None:

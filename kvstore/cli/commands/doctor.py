@@ -52,7 +52,7 @@ class _DoctorCommand(ClientCommand):
     type=DURATION,
     default="5s",
     show_default=True,
-    help="Time limit for measuring key prefixes.",
+    help="Time limit for measuring key prefixes, and for reading the latest backup.",
 )
 @click.option(
     "--bundle",
@@ -84,7 +84,10 @@ def doctor(
         if not 0.001 <= seconds <= 60:
             raise bad_args(f"{flag} is {seconds:g}s, but must be from 1ms to 1m")
     with nullcontext() if bundle is None else _new_file(bundle) as file:
-        cluster = collect(session, sample, 0 if "prefixes" in skipped else scan_timeout)
+        scan_s, backup_s = (
+            0 if each in skipped else scan_timeout for each in ("prefixes", "backups")
+        )
+        cluster = collect(session, sample, scan_s, backup_s)
         if file is not None:
             file.write(as_bundle(cluster, skipped))
     results = run_checks(cluster, skipped)

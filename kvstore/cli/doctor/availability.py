@@ -31,7 +31,9 @@ def quorum(cluster: ClusterObservation) -> Findings:
     connected = {peer for member in responding for peer in _peers(member)}
     # Only a read proves a quorum, because a member may not know yet that its leader is gone.
     reads = [each.serves_reads for each in responding if each.serves_reads is not None]
-    has_quorum = any(reads) if reads else any(each.has_leader for each in responding)
+    # A learner holds no elections, so it may never find out.
+    witnesses = [each for each in responding if not each.is_learner] or responding
+    has_quorum = any(reads) if reads else any(each.has_leader for each in witnesses)
     for member in cluster.members:
         if not member.responds:
             message = f"does not respond ({member.errors.get('status', 'timed out')})"
@@ -90,7 +92,7 @@ def _margin(voters: list[MemberObservation]) -> Findings:
         yield Finding("warning", "", f"{count}; any failure stops the cluster", remedy)
     if len(voters) > 2 and len(voters) % 2 == 0:
         message = f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}"
-        yield Finding("info", "", message, "Use an odd number of voters.")
+        yield Finding("info", "", message)
 
 
 def versions(cluster: ClusterObservation) -> Findings:

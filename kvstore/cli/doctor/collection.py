@@ -12,17 +12,19 @@ from functools import partial
 from kvstore.base.sanitize import without_credentials
 from kvstore.cli.context import Session
 from kvstore.cli.doctor.observations import ClusterObservation, MemberObservation
-from kvstore.cli.doctor.probe import Probe
+from kvstore.cli.doctor.probe import BACKUP_LISTING_S, Probe
 from kvstore.client.endpoints import Endpoint
 from kvstore.pb import rpc_pb2
 
 __all__ = ("collect",)
 
 
-def collect(session: Session, sample_s: float, scan_s: float) -> ClusterObservation:
-    """Examines the cluster. A `scan_s` of 0 omits the prefixes.
+def collect(
+    session: Session, sample_s: float, scan_s: float, backup_s: float = 0.0
+) -> ClusterObservation:
+    """Examines the cluster. A `scan_s` of 0 omits the prefixes, and a `backup_s` of 0 the backup.
 
-    Each of the four steps takes at most twice the command timeout, plus its sample or scan.
+    Each of the five steps takes at most twice the command timeout, plus its sample, scan or read.
     """
     limit_s = 2 * session.timeout_s
     named = tuple(dict.fromkeys(map(without_credentials, session.endpoints)))
@@ -61,6 +63,10 @@ def collect(session: Session, sample_s: float, scan_s: float) -> ClusterObservat
         _run([*jobs, *(each.read_through_quorum for each in probes)], limit_s + sample_s)
         if scan_s:
             _scan(cluster, probes, scan_s, limit_s)
+        if backup_s:
+            scheduled = [each for each in probes if each.member.has_backup is not None]
+            jobs = [partial(each.read_backup, backup_s) for each in scheduled]
+            _run(jobs, limit_s + backup_s + BACKUP_LISTING_S)
         # Closing the clients fails the requests that are still in flight. Ignore their results.
         members = [replace(each, errors=dict(each.errors)) for each in cluster.members]
         return replace(cluster, members=members)
@@ -107,7 +113,7 @@ def _match(
     everything = sorted((*given, *advertised), key=lambda each: "status" in each.member.errors)
     for entry in sorted(source.member_list, key=lambda each: (each.name, each.ID)):
         member_id = f"{entry.ID:x}"
-        probe = next((each for each in everything if each.member.id == member_id), None)
+        probe = next((each for each in everything if _is_listed_as(each.member, entry)), None)
         if probe is not None:
             probes.append(probe)
             member = probe.member
@@ -129,6 +135,13 @@ def _match(
         if each.member.id not in ids and (each.member.id or _bare(each.member.endpoint) not in urls)
     ]
     return probes
+
+
+def _is_listed_as(member: MemberObservation, entry: rpc_pb2.Member) -> bool:
+    """Without a login or metrics, a member that responds does not reveal its ID."""
+    if member.id or not member.responds:
+        return member.id == f"{entry.ID:x}"
+    return _bare(member.endpoint) in map(_bare, entry.clientURLs)
 
 
 def _unreached(entry: rpc_pb2.Member, probes: list[Probe]) -> MemberObservation:

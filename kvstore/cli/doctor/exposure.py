@@ -87,9 +87,7 @@ def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
     yield from _open_peers(member, without_certificates("peer-", urls("listen-peer-urls")))
     is_restricted = member.auth_enabled and "dns-user" in flags
     if not is_restricted and (dns := _exposed(urls("listen-dns"))):
-        message = f"DNS at {dns} reveals all services to any client"
-        remedy = "To restrict it, enable authentication and set --dns-user."
-        yield Finding("info", member.name, message, remedy)
+        yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
 
 
 def _open_api(member: MemberObservation, urls: list[str]) -> Findings:

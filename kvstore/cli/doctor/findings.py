@@ -14,7 +14,10 @@ Severity = Literal["critical", "warning", "unknown", "info"]
 
 
 class Finding(NamedTuple):
-    """One result. `member` is empty if it concerns the whole cluster."""
+    """One result. `member` is empty if it concerns the whole cluster.
+
+    Whatever needs a remedy is at least a warning.
+    """
 
     severity: Severity
     member: str

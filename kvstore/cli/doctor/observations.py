@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 __all__ = (
+    "BackupCheck",
     "ClientActivity",
     "ClusterObservation",
     "MemberObservation",
@@ -50,6 +51,16 @@ class MetricSamples:
         }
 
 
+class BackupCheck(NamedTuple):
+    """A member's attempt to read the cluster's newest backup in its destination."""
+
+    name: str
+    """Empty if it found none."""
+    revision: int
+    error: str
+    complete: bool
+
+
 class ClientActivity(NamedTuple):
     """The gRPC traffic between one host and one member."""
 
@@ -78,7 +89,7 @@ class MemberObservation:
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
     errors: dict[str, str] = field(default_factory=dict)
-    """Why a source is missing, by source: status, read, alarms, auth, diagnostics or metrics."""
+    """Why a source is missing, by source, such as status, read, diagnostics, metrics or backup."""
 
     # From the etcd API.
     cluster_id: str = ""
@@ -106,6 +117,9 @@ class MemberObservation:
     certificate_expiry: float | None = None
     """When the certificate that the endpoint presented expires."""
     has_backup: bool | None = None
+    backup_revision: int = 0
+    """The revision of the last good backup that the member knows of."""
+    backup: BackupCheck | None = None
     clients: list[ClientActivity] | None = None
     earlier_metrics: MetricSamples = field(default_factory=MetricSamples)
     """The metrics before the sample."""

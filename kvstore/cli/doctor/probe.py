@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.cli.context import Session
 from kvstore.cli.doctor.observations import (
+    BackupCheck,
     ClientActivity,
     MemberObservation,
     MetricSamples,
@@ -18,17 +19,26 @@ from kvstore.cli.doctor.observations import (
 )
 from kvstore.cli.doctor.scraping import scrape
 from kvstore.cli.exits import describe_error
-from kvstore.client import DeadlineError, NotSupportedError, PermissionDeniedError, TlsError
+from kvstore.client import (
+    DeadlineError,
+    NoLeaderError,
+    NotSupportedError,
+    PermissionDeniedError,
+    TlsError,
+)
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.errors import EtcdError
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.pb.names import alarm_name
 
-__all__ = ("Probe",)
+__all__ = ("BACKUP_LISTING_S", "Probe")
 
+BACKUP_LISTING_S: Final = 15.0
+"""The time for a member to start a process and list its backups."""
 _CLOCK_READINGS: Final = 3
 _PAGE_KEYS: Final = 5_000
 _LISTED: Final = 10
+_UNSUPPORTED: Final = "not supported by this server version"
 _ANONYMOUS: Final = "etcdserver: user name is empty"
 
 
@@ -43,6 +53,7 @@ class Probe:
         self._client = session.connect((endpoint, *others))
         self.member = MemberObservation(endpoint, endpoint)
         self.member_list: list[rpc_pb2.Member] = []
+        self._reports_leader: bool | None = None
 
     def close(self) -> None:
         self._client.close()
@@ -75,6 +86,20 @@ class Probe:
             member.quota_bytes = status.dbSizeQuota or None
             with self._source("members"):
                 self.member_list = list(self._call(rpc_pb2.MemberListRequest()).members)
+        if not member.responds:
+            self._reports_leader = self._has_leader_without_login()
+
+    def _has_leader_without_login(self) -> bool | None:
+        """A login needs a quorum, but a member checks `hasleader` before any credentials."""
+        timeout_s, endpoint = self._timeout_s / 2, self.member.endpoint
+        call = Unary.of(rpc_pb2.StatusRequest(), Effect.READ, as_is, timeout_s, endpoint)
+        try:
+            self._client._connection.call(call, metadata=(("hasleader", "true"),))
+        except NoLeaderError:
+            return False
+        except EtcdError as error:
+            return _is_denied(error) or None
+        return True
 
     def read_http(self) -> None:
         """Reads the metrics, which need neither a login nor a quorum."""
@@ -96,7 +121,10 @@ class Probe:
 
         member.quota_bytes = member.quota_bytes or number("etcd_server_quota_backend_bytes")
         has_leader = number("etcd_server_has_leader")
-        if member.responds or has_leader is None:
+        if member.responds:
+            return
+        if has_leader is None:
+            member.has_leader = self._reports_leader
             return
         member.has_leader = bool(has_leader)
         member.id = next(iter(metrics.by("etcd_server_id", "server_id")), "")
@@ -184,6 +212,7 @@ class Probe:
         report = self._call(request, seconds)
         member.earlier_metrics, member.metrics = member.metrics, MetricSamples(report.metrics)
         member.has_backup = report.has_backup if report.HasField("has_backup") else None
+        member.backup_revision = report.backup_revision
         member.errors.pop("metrics", None)
         member.clients = [
             ClientActivity(
@@ -191,6 +220,20 @@ class Probe:
             )
             for each in report.clients
         ]
+
+    def read_backup(self, seconds: float) -> None:
+        """Has the member read the latest backup. This host may lack its disk, bucket and key."""
+        self.member.errors["backup"] = "timed out"
+        with self._source("backup"):
+            request = diagnostics_pb2.ReportRequest(backup_ms=round(seconds * 1000))
+            report = self._call(request, seconds + BACKUP_LISTING_S)
+            if not report.HasField("backup"):
+                raise ValueError(_UNSUPPORTED)
+            found = report.backup
+            self.member.backup = BackupCheck(
+                found.name, found.revision, found.error, found.complete
+            )
+            del self.member.errors["backup"]
 
     def scan_prefixes(self, seconds: float) -> tuple[list[PrefixSize] | None, str]:
         """Returns the largest prefixes, and why they are missing or incomplete."""
@@ -239,7 +282,7 @@ def _reason(error: Exception) -> str:
     if _is_denied(error):
         return "permission denied; run as a user with the root role (--user)"
     if isinstance(error, NotSupportedError):
-        return "not supported by this server version"
+        return _UNSUPPORTED
     if isinstance(error, DeadlineError | TimeoutError):
         return "timed out"
     if isinstance(error, EtcdError):

@@ -40,7 +40,7 @@ def _lines(results: Results) -> Iterator[str]:
             subject = ", ".join(filter(None, members))
             yield f"{'':<11}{label}{subject + ': ' if subject else ''}{message}"
             if remedy and remedies[number : number + 1] != [remedy]:
-                yield f"{'':<13}{'Advice' if severity == 'info' else 'Remedy'}: {remedy}"
+                yield f"{'':<13}Remedy: {remedy}"
     counts = Counter(map(status_of, results.values()))
     yield ""
     yield "Checks: " + ", ".join(
@@ -69,7 +69,15 @@ def _member(member: MemberObservation) -> dict[str, Any]:
     fields = {name: value for name, value in vars(member).items() if not name.endswith("metrics")}
     if member.clients is not None:
         fields["clients"] = [each._asdict() for each in member.clients]
+    fields["backup"] = member.backup and member.backup._asdict()
     return {"responds": member.responds, **fields}
+
+
+def _without_backup_error(member: MemberObservation) -> MemberObservation:
+    """The error can quote the destination and the key file, which are redacted flags."""
+    if member.backup is None or not member.backup.error:
+        return member
+    return replace(member, backup=member.backup._replace(error="<redacted>"))
 
 
 def as_bundle(cluster: ClusterObservation, skip: Collection[str]) -> bytes:
@@ -80,6 +88,7 @@ def as_bundle(cluster: ClusterObservation, skip: Collection[str]) -> bytes:
             for number, each in enumerate(cluster.prefixes, 1)
         ]
         cluster = replace(cluster, prefixes=numbered)
+    cluster = replace(cluster, members=list(map(_without_backup_error, cluster.members)))
     results = run_checks(cluster, skip)
     files = {"report.txt": as_text(results) + "\n", "report.json": as_json(cluster, results) + "\n"}
     for number, member in enumerate(cluster.members, 1):

@@ -114,13 +114,13 @@ def compaction(cluster: ClusterObservation) -> Findings:
         )
         yield Finding("warning", "", message, remedy)
     elif enabled:
-        message = f"the history is small ({revision - max(compacted, 0):,} revisions)"
-        advice = "To keep it small, start every member with --auto-compaction-retention=1h."
-        yield Finding("info", "", message, advice)
+        yield Finding(
+            "info", "", f"the history is small ({revision - max(compacted, 0):,} revisions)"
+        )
 
 
 def backups(cluster: ClusterObservation) -> Findings:
-    """Reports scheduled backups that are late, failing or not configured."""
+    """Reports scheduled backups that are late, failing, unreadable or not configured."""
     remedy = "Look for the cause in the members' logs, and check the destination."
     ages = []
     for member in cluster.responding:
@@ -147,9 +147,49 @@ def backups(cluster: ClusterObservation) -> Findings:
         yield Finding("warning", "", "no backup has succeeded yet", remedy)
     elif failures:
         message = f"{failures:.0f} backup attempts have failed since the members started"
-        yield Finding("warning" if age_s > interval_s else "info", "", message, remedy)
+        is_late = age_s > interval_s
+        yield Finding("warning", "", message, remedy) if is_late else Finding("info", "", message)
     else:
         yield Finding("info", "", f"no backup is overdue (interval: {_duration(interval_s)})")
+    yield from _latest_backup(cluster)
+
+
+def _latest_backup(cluster: ClusterObservation) -> Findings:
+    """Reports whether the members can find and read the latest backup.
+
+    If each member has its own directory, only one of them can.
+    """
+    checks = {each.name: each.backup for each in cluster.members if each.backup is not None}
+    unchecked = [
+        each
+        for each in cluster.members
+        if each.backup is None
+        and (each.metrics.value("kvstore_backup_interval_seconds") or not each.has_diagnostics)
+    ]
+    expected = max(each.backup_revision for each in cluster.members)
+    found = [(each.revision, each.name) for each in checks.values() if each.name]
+    revision, name = max(found, default=(0, ""))
+    readers = [each for each in checks.values() if each.name == name and not each.error]
+    is_readable = bool(name and readers) and revision >= expected
+    for member, check in checks.items():
+        if check.error:
+            yield Finding(
+                "warning" if is_readable or not expected else "critical",
+                member,
+                f"cannot read the latest backup: {check.error}",
+                "Check the member's backup destination, its credentials and its key file.",
+            )
+    if is_readable:
+        part = "" if any(each.complete for each in readers) else "the start of "
+        yield Finding("info", "", f"found and read {part}the latest backup, {name}")
+    elif unchecked:
+        for each in unchecked:
+            source = "backup" if "backup" in each.errors else "diagnostics"
+            yield not_checked(each, "the latest backup", source)
+    elif revision < expected and not any(each.error for each in checks.values()):
+        message = f"the latest backup (revision {expected}) is not in any member's destination"
+        remedy = "Run `kvstore snapshot save` now, and find out what removed the backup."
+        yield Finding("critical", "", message, remedy)
 
 
 def _duration(seconds: float) -> str:

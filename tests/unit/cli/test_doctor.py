@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from typing import Any
 
 import pytest
@@ -9,8 +10,14 @@ import pytest
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.sanitize import without_credentials
 from kvstore.cli.doctor.checks import run_checks, status_of
-from kvstore.cli.doctor.observations import ClusterObservation, MemberObservation, MetricSamples
+from kvstore.cli.doctor.observations import (
+    BackupCheck,
+    ClusterObservation,
+    MemberObservation,
+    MetricSamples,
+)
 from kvstore.cli.doctor.report import as_text
+from tests.support.builds import ROOT
 
 
 def member(name: str = "a", metrics: str = "", **fields: Any) -> MemberObservation:
@@ -71,9 +78,56 @@ def test_plaintext_passwords() -> None:
     assert status("ports", member(flags=flags, auth_enabled=True)) == "warning"
 
 
-def test_even_voters_get_advice() -> None:
+def test_even_voters_are_mentioned() -> None:
     cluster = ClusterObservation(0, [member(name) for name in "abcd"], has_member_list=True)
-    assert run_checks(cluster)["quorum"][-1].remedy == "Use an odd number of voters."
+    assert run_checks(cluster)["quorum"][-1].message == "4 voters tolerate no more failures than 3"
+
+
+def test_only_problems_have_a_remedy() -> None:
+    """A finding of severity `info` leaves its check OK."""
+    findings = [
+        node
+        for path in (ROOT / "kvstore/cli/doctor").glob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding"
+    ]
+    harmless = [each for each in findings if "'info'" in ast.unparse(each.args[0])]
+    assert harmless
+    assert [ast.unparse(each) for each in harmless if len(each.args + each.keywords) > 3] == []
+
+
+def test_a_learner_that_remembers_its_leader_is_not_a_quorum() -> None:
+    voter = member(has_leader=False, serves_reads=None)
+    learner = member("b", is_learner=True, serves_reads=None)
+    cluster = ClusterObservation(0, [voter, learner], has_member_list=True)
+    assert "no member that responds has a quorum" in run_checks(cluster)["quorum"][-1].message
+
+
+LATEST, OLDER = BackupCheck("new", 9, "", True), BackupCheck("old", 5, "", True)
+UNDECRYPTABLE, NO_BACKUP = LATEST._replace(error="no key"), BackupCheck("", 0, "", False)
+
+
+@pytest.mark.parametrize(
+    ("checks", "expected"),
+    [
+        ((LATEST, LATEST), "ok"),
+        ((LATEST, OLDER, NO_BACKUP), "ok"),
+        ((LATEST, None), "ok"),
+        ((LATEST, UNDECRYPTABLE), "warning"),
+        ((OLDER, UNDECRYPTABLE), "critical"),
+        ((OLDER, NO_BACKUP), "critical"),
+        ((NO_BACKUP._replace(error="cannot list"),), "critical"),
+        ((OLDER, None), "unknown"),
+        ((None,), "unknown"),
+    ],
+)
+def test_the_latest_backup_must_be_readable(
+    checks: tuple[BackupCheck | None, ...], expected: str
+) -> None:
+    metrics = "kvstore_backup_age_seconds 1\nkvstore_backup_interval_seconds 60"
+    known = {"has_diagnostics": True, "has_backup": True, "backup_revision": 9}
+    members = [member(str(at), metrics, backup=each, **known) for at, each in enumerate(checks)]
+    assert status("backups", *members) == expected
 
 
 def test_a_stale_leader_is_not_a_quorum() -> None:
@@ -88,18 +142,20 @@ def test_missing_data_is_not_health(check: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("revision", "start", "label"),
+    ("revision", "start", "has_remedy"),
     [
-        (5, "OK       compaction\n           the history is small (5 revisions)", "Advice:"),
-        (20_000, "WARNING  compaction\n           none of 20,000 revisions", "Remedy:"),
+        (5, "OK       compaction\n           the history is small (5 revisions)", False),
+        (20_000, "WARNING  compaction\n           none of 20,000 revisions", True),
     ],
 )
-def test_compaction_status_agrees_with_its_text(revision: int, start: str, label: str) -> None:
+def test_compaction_status_agrees_with_its_text(
+    revision: int, start: str, has_remedy: bool
+) -> None:
     observed = member("a", "etcd_debugging_mvcc_compact_revision 0", flags={}, revision=revision)
     findings = run_checks(ClusterObservation(0, [observed], has_member_list=True))["compaction"]
     text = as_text({"compaction": findings})
     assert text.startswith(start)
-    assert label in text
+    assert ("--auto-compaction-retention" in text) == has_remedy
 
 
 def test_version_skew() -> None:

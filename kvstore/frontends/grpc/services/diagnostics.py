@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import platform
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from kvstore import __version__
 from kvstore.base.prefix_sizes import PrefixSizes
@@ -35,11 +35,15 @@ class DiagnosticsService(GrpcService):
         self._table = table
         self.flags: Mapping[str, str] = {}
         """The redacted server flags, which the daemon sets."""
+        self.check_backup: Callable[[float], Awaitable[dict[str, Any]]] | None = None
+        """Returns the fields of a `BackupCheck`. Set if backups are scheduled."""
 
     @rpc("Report", learner=True)
     async def report(self, request: pb.ReportRequest, _call: Call) -> pb.ReportResponse:
         """Describes this member, using only its local state."""
-        if (longest := max(request.sample_ms, request.scan_ms)) > _DURATION_MAX_MS:
+        if (
+            longest := max(request.sample_ms, request.scan_ms, request.backup_ms)
+        ) > _DURATION_MAX_MS:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
                 f"kvstore: duration of {longest} ms is too long: use at most {_DURATION_MAX_MS}",
@@ -60,7 +64,11 @@ class DiagnosticsService(GrpcService):
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
                 status = await self._node.calls.call(self._node.member_id, BACKUP_STATUS, None, 1.0)
-                response.has_backup = isinstance(status, dict) and bool(status.get("last"))
+                response.has_backup = bool(last := status["last"])
+                response.backup_revision = last["revision"] if last else 0
+        if request.backup_ms and self.check_backup is not None:
+            fields = await self.check_backup(request.backup_ms / 1000)
+            response.backup.CopyFrom(pb.BackupCheck(**fields))
         if request.scan_ms:
             await self._scan_prefixes(request.scan_ms / 1000, response)
         return response
