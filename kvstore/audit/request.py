@@ -7,7 +7,7 @@ an HTTP request, these functions do nothing.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvstore.errors import EtcdError
 
@@ -16,10 +16,13 @@ __all__ = (
     "AuditedRequest",
     "note",
     "note_api",
+    "note_body",
     "note_change",
     "note_error",
     "note_kind",
 )
+
+T = TypeVar("T")
 
 
 class AuditedRequest:
@@ -32,6 +35,8 @@ class AuditedRequest:
         self.kind = kind
         """The kind of event, or None to record the request only if it is denied."""
         self.fields: dict[str, Any] = {}
+        self.body: object = None
+        """The parsed body, from which the audit rules select fields."""
         self.changes: dict[tuple[tuple[str, Any], ...], None] = {}
         """The distinct keys and instances that the request tries to change."""
         self.error: EtcdError | None = None
@@ -50,10 +55,19 @@ def note(**fields: Any) -> None:
         request.fields.update(fields)
 
 
+def note_body(body: T) -> T:
+    """Offers the parsed body to the audit rules, and returns it."""
+    if (request := CURRENT.get()) is not None and not request.finished:
+        request.body = body
+    return body
+
+
 def note_change(**fields: Any) -> None:
     """Adds one of possibly several targets to the event. Empty fields are omitted."""
     if (request := CURRENT.get()) is not None and not request.finished:
-        request.changes[tuple(each for each in fields.items() if each[1])] = None
+        change = tuple(each for each in fields.items() if each[1])
+        request.changes.pop(change, None)  # the last change to a key must be listed last
+        request.changes[change] = None
 
 
 def note_kind(kind: str | None) -> None:

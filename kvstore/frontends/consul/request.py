@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
+from kvstore.audit.request import note_body
 from kvstore.base import fast_json
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.frontends.consul import limits
@@ -144,7 +145,7 @@ class ConsulRequest:
 
     async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
-        return _as_object(await self.json(error_prefix), error_prefix)
+        return note_body(_as_object(await self.json(error_prefix), error_prefix))
 
     async def write(self, apply: Callable[[Mapping[str, Any]], Awaitable[T]], usual: T) -> T:
         """Passes the body's JSON object to `apply`, and returns its result.

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
+from kvstore.audit.request import note_body
 from kvstore.frontends.eureka import limits
 from kvstore.frontends.eureka.formats import JSON, XML, OutputFormat, negotiate_format
 from kvstore.frontends.eureka.lists import ListVariant
@@ -97,9 +98,11 @@ class EurekaRequest(NamedTuple):
         form = self._body_form()
         body = await read_body(self.request, limits.BODY_BYTES_MAX, self.callers.require_user)
         try:
-            return from_eureka(await parse_body(body, read_json if form is JSON else read_xml))
+            instance = from_eureka(await parse_body(body, read_json if form is JSON else read_xml))
         except MalformedRecordError as error:
             raise parse_error(form, str(error)) from None
+        note_body(instance._asdict())
+        return instance
 
     def _body_form(self) -> OutputFormat:
         kind = content_type(self.request)

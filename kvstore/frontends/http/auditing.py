@@ -20,6 +20,7 @@ from kvstore.audit.settings import CHANGE, DENIED
 from kvstore.frontends.grpc.auditing import actor_of
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.http2.client_socket import peer_name
+from kvstore.frontends.http.audit_rules import describe
 from kvstore.frontends.http.cross_origin import READ_METHODS
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.server import PORT
@@ -56,18 +57,24 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
             if (event.kind is not None or event.recorded) and (exchange := exchange_of(request)):
                 exchange.is_current = None  # the fast path would not record the next one
             if not event.recorded:
-                _record(log, event, status, auth_enabled=authenticator.auth.enabled)
+                _record(log, event, request, status, auth_enabled=authenticator.auth.enabled)
+            event.body = None
         return response
 
     return audit
 
 
-def _record(log: AuditLog, event: AuditedRequest, status: int, *, auth_enabled: bool) -> None:
+def _record(
+    log: AuditLog, event: AuditedRequest, request: web.Request, status: int, *, auth_enabled: bool
+) -> None:
     """`status` is 0 if there was no response."""
     result = _result(event, status)
     if event.kind is None and result != DENIED:
         return
     fields = event.fields
+    # An invalid request can have anything in any field, and Consul rejects some with status 500.
+    if result == OK or (result == UNKNOWN and (event.error is not None or not status)):
+        fields.update(describe(event.operation, request.query, event.body))
     if len(event.changes) == 1:
         fields.update(*event.changes)
     elif event.changes:

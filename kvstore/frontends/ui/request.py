@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 
 from aiohttp import web
 
+from kvstore.audit.request import note_body
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import parse_body, read_body
@@ -132,6 +133,7 @@ class ApiRequest:
             reject(f"the body is not valid JSON: {error}")
         if not isinstance(fields, dict):
             reject("the body must be a JSON object")
+        note_body(dict(fields))  # handlers remove fields
         return fields
 
     async def string_fields(self, *names: str) -> dict[str, str]:
