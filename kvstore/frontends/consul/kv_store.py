@@ -271,7 +271,9 @@ class KeyStore:
         writes = [each for each in operations if each.verb not in READING]
         for each in operations if denied else writes:
             tree = each.verb.endswith("-tree")
-            note_change(action=each.verb, key=self._prefix + each.key, prefix=tree)
+            note_change(
+                action=each.verb, key=self._prefix + each.key, prefix=tree, session=each.session
+            )
         if denied:
             note_error(PERMISSION_DENIED)
         elif not writes and (extra is None or extra.only_reads):

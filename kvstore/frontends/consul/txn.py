@@ -55,7 +55,15 @@ class TxnEndpoint:
             (at, each) for at, each in enumerate(operations) if isinstance(each, ObjectOperation)
         ]
         for _, each in others:
-            note_change(action=each.verb, node=each.node, object=each.kind.lower())
+            note_change(
+                action=each.verb,
+                node=each.node,
+                object=each.kind.lower(),
+                object_id=each.id,
+                address=each.fields.get("Address"),
+                port=each.fields.get("Port"),
+                check_status=each.fields.get("Status"),
+            )
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
         revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
