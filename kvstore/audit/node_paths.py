@@ -1,11 +1,29 @@
-"""Removes the secrets from the path of a ZooKeeper node."""
+"""Removes the secrets from the path and the ACL of a ZooKeeper node."""
 
 from __future__ import annotations
 
-__all__ = ("without_secrets",)
+from collections.abc import Iterable
+from typing import Any
+
+__all__ = ("acl_entries", "without_secrets")
 
 
 def without_secrets(path: str) -> str:
     """Dubbo names nodes with percent-encoded URLs. Omits their credentials and parameters."""
     head, separator, url = path.partition("%3A%2F%2F")
     return head + separator + url.partition("%3F")[0].rpartition("%40")[2]
+
+
+def acl_entries(acl: Iterable[Any]) -> list[str]:
+    """Formats entries as SCHEME:ID:PERMISSIONS. Omits the password or hash after a user name."""
+    return [
+        f"{each.scheme}:{_subject(each.scheme, each.id)}:"
+        + "".join(letter for bit, letter in enumerate("rwcda") if each.perms >> bit & 1)
+        for each in acl
+    ]
+
+
+def _subject(scheme: str, id_: str) -> str:
+    if scheme == "auth":  # the ID is ignored, but users often put their credentials there
+        return ""
+    return id_.partition(":")[0] if scheme == "digest" else id_

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import pytest
+from kazoo.client import KazooClient
+from kazoo.security import make_digest_acl
 
 from kvstore.client import Client, users
 from tests.support import zookeeper_frames as frames
@@ -160,8 +162,33 @@ def test_write_is_audited_even_if_its_client_disconnects(member: Member) -> None
         client.call(frames.create("/barrier"))
         names = client.call(frames.get_children("/")).texts()
     (path,) = (f"/{name}" for name in names if name.startswith("unseen"))
-    nodes = [{"operation": "setData", "path": "/"}, {"operation": "create", "path": path}]
+    nodes = [
+        {"operation": "setData", "path": "/"},
+        {
+            "operation": "create",
+            "path": path,
+            "mode": "persistent_sequential",
+            "acl": ["world:anyone:rwcda"],
+        },
+    ]
     until(lambda: member.audited(operation="multi", result="ok", nodes=nodes))
+
+
+def test_audit_log_links_an_ephemeral_node_to_the_end_of_its_session(member: Member) -> None:
+    client = KazooClient(f"127.0.0.1:{member.port}")
+    client.start(60)
+    try:
+        session = f"{client.client_id[0]:#x}"
+        client.create("/leader", ephemeral=True)
+        acl = make_digest_acl("al", "password", read=True, admin=True)
+        client.set_acls("/leader", [acl])
+    finally:
+        client.stop()
+        client.close()
+    until(lambda: member.audited(operation="closeSession", result="ok", session=session))
+    assert member.audited(operation="create", path="/leader", mode="ephemeral", session=session)
+    assert member.audited(operation="setAcl", path="/leader", acl=["digest:al:ra"])
+    assert acl.id.id not in member.audit_log.read_text()
 
 
 def test_client_without_a_user_can_neither_read_nor_store(secured: Member) -> None:

@@ -154,11 +154,13 @@ class ConnectionAccess:
             name, password = pairs[0]
             await logins.by_password(name, password, peer)
 
-    def record(self, request: Request, code: int, zxid: int, paths: Sequence[str] = ()) -> None:
+    def record(
+        self, request: Request, code: int, zxid: int, paths: Sequence[str] = (), session_id: int = 0
+    ) -> None:
         """Adds a write or a denial to the audit log. `paths` are those of the results."""
         policy = self._policy
         if (log := policy.authenticator.audit_log) is not None:
             actor = actor_of(auditing.API, self._peer, self.principal)
             if self.principal is not None and self.principal is policy.default:
                 actor = (*actor[:3], "none")
-            auditing.record(log, actor, policy.prefix, request, code, zxid, paths)
+            auditing.record(log, actor, policy.prefix, request, code, zxid, paths, session_id)

@@ -1,4 +1,4 @@
-"""Describes ZooKeeper requests for the audit log: paths, but never data, ACLs or credentials."""
+"""Describes ZooKeeper requests for the audit log: paths, but never data or credentials."""
 
 from __future__ import annotations
 
@@ -7,14 +7,22 @@ from typing import Final
 
 from kvstore.audit.events import FAILED, OK, UNKNOWN, Actor, Fields
 from kvstore.audit.log import AuditLog
-from kvstore.audit.node_paths import without_secrets
+from kvstore.audit.node_paths import acl_entries, without_secrets
 from kvstore.audit.settings import CHANGE, DENIED
 from kvstore.frontends.zookeeper.messages import Multi, Request, Write
-from kvstore.store.statemachine.znodes.types import Check, Code, Operation
+from kvstore.store.statemachine.znodes.types import (
+    Check,
+    Code,
+    Create,
+    CreateMode,
+    Operation,
+    SetAcl,
+)
 
 __all__ = ("API", "record")
 
 API: Final = "zookeeper"
+_MODES: Final = {each.value: each.name.lower() for each in CreateMode}
 _RESULTS: Final[dict[int, str]] = {
     Code.OK: OK,
     Code.NO_AUTH: DENIED,
@@ -31,6 +39,7 @@ def record(
     code: int,
     zxid: int,
     paths: Sequence[str],
+    session_id: int = 0,
 ) -> None:
     """Records a write, or a request of any kind that was denied."""
     # The key lets --audit-log-include-prefixes and --audit-log-exclude-prefixes select the tree.
@@ -38,20 +47,34 @@ def record(
     subject: Request | Operation = request
     if isinstance(request, Multi):
         fields["nodes"] = [
-            {"operation": _name(each), "path": _path(each, paths, index)}
+            {"operation": _name(each), "path": _path(each, paths, index), **_details(each, code)}
             for index, each in enumerate(request.operations)
             if not isinstance(each, Check)
         ]
     elif isinstance(request, Write):
         subject = request.operation
         fields["path"] = _path(subject, paths, 0)
+        fields |= _details(subject, code)
     elif (path := getattr(request, "path", None)) is not None:
         fields["path"] = without_secrets(path)
+    if session_id:
+        fields["session"] = f"{session_id:#x}"
     if code:
         fields["error"] = Code(code).name
     else:
         fields["revision"] = zxid
     log.record(CHANGE, actor, _name(subject), _RESULTS.get(code, FAILED), fields)
+
+
+def _details(operation: Operation, code: int) -> Fields:
+    """Returns the node type and the ACL, unless the request was rejected and may be invalid."""
+    fields: Fields = {}
+    if _RESULTS.get(code) in (OK, UNKNOWN):
+        if isinstance(operation, Create):
+            fields["mode"] = _MODES.get(operation.flags, "invalid")
+        if isinstance(operation, Create | SetAcl):
+            fields["acl"] = acl_entries(operation.acl)
+    return fields
 
 
 def _name(subject: object) -> str:

@@ -47,7 +47,7 @@ class Client(Protocol):
     def may_write(self) -> bool: ...
 
     @property
-    def audit(self) -> Callable[[Request, int, int, Sequence[str]], None] | None:
+    def audit(self) -> Callable[[Request, int, int, Sequence[str], int], None] | None:
         """Records a request with its error code, its zxid and the paths that it created."""
 
     def send(self, data: bytes) -> None: ...
@@ -208,7 +208,7 @@ class Pipeline(ABC):
         if zxid is None:
             zxid = self._tree.revision
         if code == Code.NO_AUTH and (audit := self.client.audit) is not None:
-            audit(request, code, zxid, ())
+            audit(request, code, zxid, (), 0)
         self.client.send(jute.response(xid, zxid, code, body))
 
     def _complete(self, finish: Callable[[], None]) -> None:

@@ -449,7 +449,7 @@ class Session(Pipeline):
         if (audit := self.client.audit) is not None:
             for request, (code, results, zxid) in zip(writes, outcomes, strict=True):
                 paths = [result.path for result in results]
-                audit(request, code, zxid or self._tree.revision, paths)
+                audit(request, code, zxid or self._tree.revision, paths, self.id)
 
     def _is_full(self, cost: int) -> bool:
         try:
@@ -503,6 +503,10 @@ class Session(Pipeline):
             self.close("the client closed the session")
 
         def done(result: ApplyResult | None, error: EtcdError | None) -> None:
+            unknown = Outcome(Code.CONNECTION_LOSS, [])
+            self._audit(
+                [CloseSession()], [unknown if result is None else read_outcome(result.body)]
+            )
             if result is None:
                 self.close(f"cannot close the session: {error}")
             else:
