@@ -111,6 +111,7 @@ def test_every_api_is_audited(audited: Audited) -> None:
     """One member serves all steps, because starting it is most of the cost."""
     check_etcd_changes(audited)
     check_registry_changes(audited)
+    check_what_changed(audited)
     token = enable_authentication(audited)
     check_denials(audited, token)
     check_http_api(audited)
@@ -178,6 +179,58 @@ def check_registry_changes(a: Audited) -> None:
         {"api": "eureka", "service": "billing", "instance": "e1", "result": "ok"},
         {"operation": "PUT /eureka/apps/BILLING/e1/metadata", "service": "billing"},
     )
+
+
+def check_what_changed(a: Audited) -> None:
+    """Requests with the same target, which differ only in what they do to it."""
+    name = {"service": "web", "id": "w1"}
+    a.rpc(REGISTRY + "SetStatus", name=name, override="OUT_OF_SERVICE", reason=SECRET)
+    a.rpc(REGISTRY + "SetStatus", name=name, release=True)
+    a.rpc(KV + "Put", key=b"a", ignore_lease=True)
+    a.expect({"override": "OUT_OF_SERVICE"}, {"release": True}, {"ignore_lease": True})
+
+    def check(method: str, url: str, body: Any = None, **fields: Any) -> None:
+        a.http(method, url, body)
+        a.expect({"result": "ok", **fields})
+
+    v1, text = f"{a.consul}/v1", 'x","result":"denied"}\n\u2028'
+    for enable in ("true", "false"):
+        for path in ("maintenance", "service/maintenance/db"):
+            check("PUT", f"{v1}/agent/{path}?enable={enable}&reason={SECRET}", enable=enable)
+    service = {"name": "db", "address": "10.0.0.2", "port": 2, "tags": [SECRET]}
+    check("PUT", f"{v1}/agent/service/register", service, address="10.0.0.2", ports=[2])
+    check("PUT", f"{v1}/agent/check/register", {"Name": "c", "TTL": "1h"}, check="c")
+    for status in ("passing", "critical"):
+        update = {"Status": status, "Output": SECRET}
+        check("PUT", f"{v1}/agent/check/update/c", update, check_status=status)
+        node = {"Node": "n", "Address": "10.0.0.3", "Checks": [{"CheckID": "d", **update}]}
+        check("PUT", f"{v1}/catalog/register", node, checks=["d"], check_statuses=[status])
+        operation = {"Verb": "set", "Check": {"Node": "n", "CheckID": "d", **update}}
+        check("PUT", f"{v1}/txn", [{"Check": operation}], object_id="d", check_status=status)
+    check("PUT", f"{v1}/agent/check/update/c", {"Status": SECRET}, result="failed")
+    check("PUT", f"{v1}/catalog/deregister", {"Node": "n", "CheckID": "d"}, node="n", check="d")
+    check("PUT", f"{v1}/catalog/deregister", {"Node": "n"}, node="n", check=None)
+    check("PUT", f"{v1}/session/create", {"Behavior": SECRET}, result="unknown", status=500)
+    check("PUT", f"{v1}/session/create", {"Name": text}, name=text)
+    session = a.lines()[-1]["internal_key"].rpartition("/")[2]
+    check("PUT", f"{v1}/kv/lock?acquire={session}", action="lock", session=session)
+    check("POST", f"{v1}/query", {"Name": "q", "Service": {"Service": "db"}}, target_service="db")
+    writes = [{"KV": {"Verb": verb, "Key": "k"}} for verb in ("set", "delete", "set")]
+    changes = [{"action": verb, "key": "/consul/kv/k"} for verb in ("delete", "set")]
+    check("PUT", f"{v1}/txn", writes, changes=changes)
+
+    application = f"{a.eureka}/eureka/apps/BILLING"
+    for status in ("DOWN", "UP"):
+        instance = {"instance": {**EUREKA_INSTANCE, "status": status}}
+        check("POST", application, instance, reported=status, address="10.0.0.9", ports=[80])
+    for status in ("OUT_OF_SERVICE", "UP"):
+        check("PUT", f"{application}/e1/status?value={status}", override=status)
+        url = f"{a.main}{BASE}/services/web/instances/w1/status"
+        check("POST", url, {"status": status, "reason": SECRET}, override=status)
+    check("DELETE", f"{application}/e1/status?value=DOWN", reported="DOWN")
+    check("PUT", f"{application}/e1/metadata?rack={SECRET}", metadata=["rack"])
+    instance = {"id": "w2", "address": "10.0.0.4", "ports": {"http": 4}, "lasting": True}
+    check("POST", f"{a.main}{BASE}/services/web/instances", instance, ports=[4], persistent=True)
 
 
 def enable_authentication(a: Audited) -> str:

@@ -10,9 +10,9 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from kvstore.audit.events import Fields
-from kvstore.audit.node_paths import without_secrets
+from kvstore.audit.node_paths import acl_entries, without_secrets
 from kvstore.audit.settings import CHANGE, LOGIN, READ
-from kvstore.pb import auth_pb2, authorization_pb2, rpc_pb2  # noqa: F401 - for message_types
+from kvstore.pb import auth_pb2, authorization_pb2, registry_pb2, rpc_pb2  # noqa: F401 - for message_types
 
 __all__ = ("AUDIT_RULES", "DEFAULT_RULE", "AuditRule")
 
@@ -42,6 +42,27 @@ def _names(messages: Any) -> list[str]:
     return [each.name for each in messages]
 
 
+def _settings(message: Any, omit: str = "") -> Fields:
+    """Copies the fields that are set. Only for messages that hold nothing but names and numbers."""
+
+    def convert(field: Any, value: Any) -> Any:
+        if field.enum_type is not None:
+            return getattr(field.enum_type.values_by_number.get(value), "name", value)
+        return value if field.message_type is None else _settings(value)
+
+    return {
+        field.name: [convert(field, each) for each in value]
+        if field.is_repeated
+        else convert(field, value)
+        for field, value in message.ListFields()
+        if field.name not in omit.split()
+    }
+
+
+def _status(number: int) -> str:
+    return _enum(registry_pb2.Status, number)
+
+
 _FORMATS: Final[dict[str, Callable[[Any], Any]]] = {
     "lease": _hex,
     "member_id": _hex,
@@ -51,6 +72,19 @@ _FORMATS: Final[dict[str, Callable[[Any], Any]]] = {
     "plans": _names,
     "clients": _names,
     "nodes": lambda nodes: [without_secrets(each.path) for each in nodes],
+    "acls": lambda nodes: [",".join(acl_entries(each.acl)) for each in nodes],
+    "ports": lambda ports: [each.number for each in ports],
+    "checks": _names,
+    "reported": _status,
+    "override": _status,
+    "check_status": _status,
+    "imported": bool,
+    "settings": _settings,
+    "limits": _settings,
+    "plan_limits": lambda plans: [_settings(each) for each in plans],
+    "client_plans": lambda clients: [each.plan for each in clients],
+    "client_outcomes": lambda clients: [_settings(each) for each in clients],
+    "outcomes": lambda results: [_settings(each, "reason children") for each in results],
 }
 
 
@@ -90,7 +124,7 @@ def _txn_operations(request: Any, response: Any) -> Iterator[Fields]:
     for operation, result in pairs:
         match operation.WhichOneof("request"):
             case "request_put":
-                yield {"action": "put", "key": operation.request_put.key}
+                yield {"action": "put", **_PUT(operation.request_put, None)}
             case "request_delete_range":
                 yield {"action": "delete", **_RANGE(operation.request_delete_range, None)}
             case "request_range" if response is None:
@@ -146,7 +180,11 @@ def _mesh_apply(request: Any, response: Any) -> Fields:
     if response is None:
         return fields
     resources = _resources(each.document for each in response.documents)
-    return {**fields, "resources": resources, "succeeded": response.accepted}
+    outcomes = [
+        {**_settings(each, "document changes"), "fields": [part.field for part in each.changes]}
+        for each in response.documents
+    ]
+    return {**fields, "resources": resources, "outcomes": outcomes, "succeeded": response.accepted}
 
 
 def _mesh_delete(request: Any, response: Any) -> Fields:
@@ -166,10 +204,17 @@ def _service(name: str, reads: str = "", **rules: AuditRule) -> dict[str, AuditR
 
 
 _RANGE: Final = _fields("key range_end")
+_PUT_FIELDS: Final = "key lease ignore_value ignore_lease"
+_PUT: Final = _fields(_PUT_FIELDS)
 _REVISION: Final = "revision=header.revision"
 _SERVICE: Final = "namespace=service.namespace service=service.service"
 _INSTANCE: Final = "namespace=name.namespace service=name.service instance=name.id"
 _REGISTERED: Final = _INSTANCE.replace("=", "=instance.")
+_ATTRIBUTES: Final = (
+    "address=instance.address ports=instance.ports weight=instance.weight ttl=instance.ttl_s"
+    " reported=instance.reported persistent=instance.lasting checks=instance.checks"
+)
+_STATUS: Final = "reported override release check=check.name check_status=check.status"
 
 DEFAULT_RULE: Final = _change()
 AUDIT_RULES: Final[dict[str, AuditRule]] = {
@@ -177,7 +222,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         "etcdserverpb.KV",
         Range=_read("key range_end"),
         RangeStream=_read("key range_end"),
-        Put=_change("key lease", _REVISION),
+        Put=_change(_PUT_FIELDS, _REVISION),
         DeleteRange=_change("key range_end", f"deleted {_REVISION}"),
         Txn=AuditRule(CHANGE, _txn, _txn_writes),
         Compact=_change("compact_revision=revision"),
@@ -213,7 +258,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         Authenticate=AuditRule(LOGIN, _fields()),
         AuthEnable=_change(),
         AuthDisable=_change(),
-        UserAdd=_change("target_user=name"),
+        UserAdd=_change("target_user=name no_password=options.no_password"),
         UserGet=_read("target_user=name"),
         UserDelete=_change("target_user=name"),
         UserChangePassword=_change("target_user=name"),
@@ -236,13 +281,13 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         "List",
         Put=_change("name"),
         Get=AuditRule(READ, _fields("name")),
-        Reseal=_change(),
+        Reseal=_change("", "resealed"),
     ),
     **_service(
         "kvstore.identity.v1.Identity",
         "Authorities",
         Sign=_change("namespace service"),
-        Rotate=_change(),
+        Rotate=_change("imported=certificates overlap_ms", "signer"),
     ),
     **_service("v3lockpb.Lock", Lock=_change("key=name lease", "key"), Unlock=_change("key")),
     **_service(
@@ -256,12 +301,12 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
     **_service(
         "kvstore.registry.v1.Registry",
         "Heartbeat HeartbeatStream ListNamespaces",
-        Register=_change(_REGISTERED, f"{_REGISTERED} {_REVISION}"),
-        Deregister=_change(_INSTANCE, _REVISION),
-        SetStatus=_change(_INSTANCE, _REVISION),
+        Register=_change(f"{_REGISTERED} {_ATTRIBUTES}", f"{_REGISTERED} created {_REVISION}"),
+        Deregister=_change(_INSTANCE, f"existed superseded {_REVISION}"),
+        SetStatus=_change(f"{_INSTANCE} {_STATUS}", _REVISION),
         Drain=_change(f"{_INSTANCE} undo", _REVISION),
-        EndGuard=_change(_SERVICE),
-        SetSettings=_change(_SERVICE),
+        EndGuard=_change(f"{_SERVICE} confirm"),
+        SetSettings=_change(f"{_SERVICE} settings"),
         CreateNamespace=_change("namespace"),
         DeleteNamespace=_change("namespace"),
         ListServices=_read("namespace"),
@@ -280,21 +325,29 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
     **_service(
         "kvstore.gateway.v1.Gateway",
         "ListPlans ListKeys",
-        SetPlan=_change("plan=plan.name"),
-        PutPlan=_change("plan=plan.name"),
+        SetPlan=_change("plan=plan.name limits=plan"),
+        PutPlan=_change("plan=plan.name limits=plan"),
         DeletePlan=_change("plan=name"),
         CreateKey=_change("client plan"),
         ImportKey=_change("client plan"),
         ChangePlan=_change("client plan"),
-        RotateKey=_change("client"),
+        RotateKey=_change("client overlap_ms"),
         RevokeKey=_change("client"),
-        Apply=AuditRule(CHANGE, _fields("plans clients"), _is_real_run),
+        Apply=AuditRule(
+            CHANGE,
+            _fields(
+                "plans clients plan_limits=plans client_plans=clients", "client_outcomes=clients"
+            ),
+            _is_real_run,
+        ),
         GetUsage=_read("client"),
     ),
     **_service("kvstore.diagnostics.v1.Diagnostics", "Report"),
     **_service(
         "kvstore.zookeeper.v1.ZooKeeper",
-        ImportNodes=AuditRule(CHANGE, _fields("nodes overwrite"), _is_real_run),
+        ImportNodes=AuditRule(
+            CHANGE, _fields("nodes acls=nodes overwrite", "outcomes=results"), _is_real_run
+        ),
     ),
     **_service("grpc.health.v1.Health", "Check Watch"),
     **_service("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),

@@ -42,6 +42,8 @@ from kvstore.store.node.users import AuthMethod, Principal
 __all__ = ("actor_of", "install_auditing")
 
 _PUT: Final = "/etcdserverpb.KV/Put"
+_IGNORING: Final = (b"\x28\x01", b"\x30\x01")
+"""The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
 _AUTH_METHODS: Final = {
     AuthMethod.MEMBER: "member",
     AuthMethod.CERTIFICATE: "certificate",
@@ -200,7 +202,7 @@ class _PutAuditor(_MethodAuditor):
         error: EtcdError | None,
     ) -> None:
         unidentified = principal is None and self._authenticator.auth.enabled
-        if error is not None or http is not None or unidentified:
+        if error is not None or http is not None or unidentified or payload.endswith(_IGNORING):
             super()._completed(principal, payload, http, call, body, error)
             return
         if not self._puts:

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import json
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -29,6 +30,7 @@ from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.service import message_types
+from kvstore.frontends.http.audit_rules import describe
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server.audit import configure_audit
 from kvstore.server.settings import UsageError, read_settings
@@ -45,7 +47,7 @@ READ_NAMES = (
 )
 """The start of the name of each RPC that stores nothing."""
 CONFIDENTIAL = {"value", "password", "hashedPassword", "token", "secret", "text", "content"}
-CONFIDENTIAL |= {"sha256", "certificates", "extra", "reason", "output"}
+CONFIDENTIAL |= {"sha256", "certificates", "extra", "reason", "output", "before", "after"}
 
 
 def lines_of(path: Path) -> list[dict[str, Any]]:
@@ -99,6 +101,77 @@ def test_no_rule_records_a_confidential_field() -> None:
                 line = f'{{"a":1{encode_fields(rule.describe(request, result))}}}'
                 assert "SECRET" not in str(json.loads(line)), path
     assert error_text(EtcdError(Code.INVALID_ARGUMENT, "bad value SECRET")) == "INVALID_ARGUMENT"
+
+
+UNRECORDED = CONFIDENTIAL | {
+    # Stored values and key material.
+    *("data", "request", "Identity/Rotate.key", "Gateway/ImportKey.key"),
+    # These affect only the response, or whether the change happens.
+    *("prev_kv", "physical", "wait", "owner", "compare", "failure", "request_range", "dry_run"),
+    *("leader.name", "leader.rev", "leader.lease", "request_txn"),
+    # The response names the resources.
+    *("Mesh/Apply.namespace", "Mesh/Delete.namespace"),
+    # Descriptive attributes, and the fields that only the server sets.
+    *("zone", "region", "instance.version", "tags", "metadata", "grace_s", "drain_s", "ports.name"),
+    *("checks.http", "checks.tcp", "checks.grpc", "interval_ms", "timeout_ms", "healthy_after"),
+    *("unhealthy_after", "degraded_after", "instance.status", "instance.override", "silent"),
+    *("stale", "routable", "registered_at_ms", "changed_at_ms", "check_results", "checked_at_ms"),
+    *("instance.lease", "create_revision", "mod_revision", "ctime_ms", "mtime_ms", "nodes.version"),
+    *("aversion", "sequence", "container", "ttl_ms"),
+}
+"""The request fields that may differ between two changes with the same audit line."""
+
+
+def leaves(descriptor: Any, name: str) -> Iterator[tuple[str, list[Any]]]:
+    """Yields the name and the path of each scalar field that must be recorded."""
+    for field in descriptor.fields:
+        full = f"{name}.{field.name}"
+        if any(f".{full}".endswith(f".{each}") for each in UNRECORDED):
+            continue
+        if field.message_type is None:
+            yield full, [field]
+        else:
+            yield from ((leaf, [field, *path]) for leaf, path in leaves(field.message_type, full))
+
+
+def with_leaf(request: Any, path: list[Any], variant: int) -> Any:
+    message, field = request, path[-1]
+    for parent in path[:-1]:
+        child = getattr(message, parent.name)
+        message = child.add() if parent.is_repeated else child
+    text = f'"\n{variant}'
+    by_type = {
+        field.TYPE_STRING: text,
+        field.TYPE_BYTES: text.encode(),
+        field.TYPE_BOOL: variant > 1,
+    }
+    value = by_type.get(field.type, variant)
+    if field.is_repeated:
+        getattr(message, field.name).append(value)
+    else:
+        setattr(message, field.name, value)
+    return request
+
+
+def test_different_changes_have_different_lines() -> None:
+    """A new request field must be recorded, or be listed as unrecorded."""
+    omitted = []
+    for method, rule in AUDIT_RULES.items():
+        if rule.kind == "change":
+            request, _ = message_types(method)
+            for name, path in leaves(request.DESCRIPTOR, method.rpartition(".")[2]):
+                one, other = (
+                    encode_fields(rule.describe(with_leaf(request(), path, each), None))
+                    for each in (1, 2)
+                )
+                if json.loads(f'{{"a":1{one}}}') == json.loads(f'{{"a":1{other}}}'):
+                    omitted.append(name)
+    assert omitted == []
+
+
+@pytest.mark.parametrize("value", [None, 1.5, float("nan"), {"a": "SECRET"}, [["SECRET"]], ""])
+def test_only_scalars_are_copied_from_a_body(value: object) -> None:
+    assert describe("PUT /v1/session/create", {"token": "SECRET"}, {"Name": value}) == {}
 
 
 def test_interrupted_call_has_an_unknown_result() -> None:
