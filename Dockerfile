@@ -17,9 +17,11 @@ RUN KVSTORE_COMPILE=1 /opt/kvstore/bin/pip install --no-cache-dir -q --no-deps .
 
 FROM python:3.11-slim
 COPY --from=build /opt/kvstore /opt/kvstore
-RUN useradd --system --uid 10001 --home-dir /var/lib/kvstore --create-home kvstore
+# OpenShift runs the image as an arbitrary user in group 0.
+RUN useradd --system --uid 10001 --home-dir /var/lib/kvstore --create-home kvstore \
+ && chgrp 0 /var/lib/kvstore && chmod g=u /var/lib/kvstore
 ENV PATH=/opt/kvstore/bin:$PATH PYTHONUNBUFFERED=1
-USER kvstore
+USER 10001
 WORKDIR /var/lib/kvstore
 VOLUME /var/lib/kvstore
 EXPOSE 2379 2380 2381
