@@ -6,15 +6,23 @@ import base64
 import json
 import os
 import shutil
+import socket
+import ssl
+import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import dns.message
+import dns.query
 import pytest
 import yaml
 
+from tests.support import commits
 from tests.support.builds import ROOT
+from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
 from tests.support.helm import CHART, Release, helm, render
 from tests.support.kubernetes import Api, api_server, write_kubeconfig
@@ -25,6 +33,7 @@ from tests.support.tools import require
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.timeout(900)]
 
+OPENSHIFT = "security.openshift.io/v1"
 PODS = ("kvstore-0", "kvstore-1", "kvstore-2")
 EVERYTHING: dict[str, Any] = {
     "image": {"repository": "kvstore", "tag": "1", "pullSecrets": ["pull"]},
@@ -43,6 +52,21 @@ EVERYTHING: dict[str, Any] = {
     "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
     "backup": {"existingClaim": "b", "retainCount": 0, "retainAge": "9h", "encryptionSecret": "k"},
     "restore": {"from": "latest", "id": "first"},
+    "commonLabels": {"team": "a"},
+    "commonAnnotations": {"note": "a: b"},
+    "podLabels": {"tier": "1"},
+    "auth": {"enabled": True, "rootPasswordSecret": "root", "certificateSecret": "job"},
+    "service": {"type": "NodePort", "nodePort": 32379, "labels": {"team": "b"}},
+    "dns": {
+        "enabled": True,
+        "service": {
+            "type": "LoadBalancer",
+            "annotations": {"internal": "true"},
+            "externalTrafficPolicy": "Local",
+            "loadBalancerSourceRanges": ["10.0.0.0/8"],
+        },
+    },
+    **{api: {"enabled": True, "tls": True} for api in ("consul", "eureka", "zookeeper")},
     "agent": {
         "enabled": True,
         "register": ["*"],
@@ -87,10 +111,125 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"extraEnv": [{"name": "KVSTORE_WAL_DIR"}]}, "extraEnv cannot contain"),
         ({"agent": {"enabled": True}}, "nothing to synchronize"),
         ({"agent": {"register": ["*"]}}, "agent.enabled"),
+        ({"enabled": False}, "condition: kvstore.enabled"),
+        ({"auth": {"enabled": True}}, "needs auth.rootPasswordSecret"),
+        ({"auth": {"rootPasswordSecret": "root"}}, "set auth.enabled"),
+        ({"service": {"nodePort": 30000}}, "set service.type"),
+        ({"service": {"port": 1}}, "port"),
+        ({"dns": {"tls": True}}, "tls"),
+        ({"dns": {"enabled": True}, "extraArgs": ["--listen-dns=:53"]}, "dns.enabled sets"),
+        ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
+        ({"tls": EVERYTHING["tls"], "consul": {"enabled": True}}, "without a certificate"),
+        ({"restore": {"from": "latest", "id": "a"}}, "need a destination"),
+        ({"restore": {"source": {"s3": {"endpoint": "http://a"}}}}, "restore.source.s3 has no"),
     ],
 )
 def test_invalid_values_are_rejected(values: dict[str, Any], error: str) -> None:
     assert error in helm("template", str(CHART), values=values, fails=True)
+
+
+def named(resources: list[Any]) -> dict[tuple[str, str], Any]:
+    by_name = {(each["kind"], each["metadata"]["name"]): each for each in resources}
+    assert len(by_name) == len(resources)
+    return by_name
+
+
+def parent_chart(directory: Path, *aliases: str) -> Path:
+    """Creates a chart that depends on this one under each alias."""
+    parent = directory / "parent"
+    shutil.copytree(CHART, parent / "charts/kvstore")
+    dependencies = [
+        {"name": "kvstore", "version": "*", "alias": each, "condition": f"{each}.enabled"}
+        for each in aliases
+    ]
+    chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    return parent
+
+
+def test_aliases_are_separate_clusters(tmp_path: Path) -> None:
+    monitoring = {"podMonitor": True, "alertRules": True}
+    values = {
+        "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["a", {"name": "b"}]},
+        "locks": {"enabled": True, "image": {"repository": "team/kv"}, "monitoring": monitoring},
+        "Service_Registry": {"image": {"repository": "own.example/kv"}},
+        "unused": {"enabled": False},
+    }
+    parent = parent_chart(tmp_path, "locks", "Service_Registry", "unused")
+    text = helm("template", "shop", str(parent), values=values)
+    resources = named([each for each in yaml.safe_load_all(text) if each])
+    pods = {
+        name: each["spec"]["template"]
+        for (kind, name), each in resources.items()
+        if kind == "StatefulSet"
+    }
+    assert {
+        name: pod["spec"]["containers"][0]["image"].split(":")[0] for name, pod in pods.items()
+    } == {
+        "shop-locks": "mirror.example/team/kv",
+        "shop-service-registry": "own.example/kv",
+    }
+    for name, pod in pods.items():
+        assert pod["spec"]["imagePullSecrets"] == [{"name": "a"}, {"name": "b"}]
+        selector = resources["Service", name]["spec"]["selector"].items()
+        assert [
+            each for each in pods.values() if selector <= each["metadata"]["labels"].items()
+        ] == [pod]
+    (endpoint,) = resources["PodMonitor", "shop-locks"]["spec"]["podMetricsEndpoints"]
+    assert endpoint["relabelings"][-1]["replacement"] == "default/shop-locks-kvstore"
+    assert resources["PrometheusRule", "shop-locks"]["spec"]["groups"]
+
+
+def test_labels_annotations_and_services() -> None:
+    resources = named(render({**EVERYTHING, "restore": {}}))
+    for key, each in resources.items():
+        assert each["metadata"]["labels"]["team"] == "ab"[key == ("Service", "kvstore")], key
+        assert each["metadata"]["annotations"]["note"] == "a: b", key
+    dns = resources["Service", "kvstore-dns"]
+    assert dns["metadata"]["annotations"]["internal"] == "true"
+    assert (dns["spec"]["type"], dns["spec"]["externalTrafficPolicy"]) == ("LoadBalancer", "Local")
+    assert resources["Service", "kvstore"]["spec"]["ports"][0]["nodePort"] == 32379
+    members = resources["StatefulSet", "kvstore"]["spec"]
+    assert members["template"]["metadata"]["labels"]["tier"] == "1"
+    assert members["selector"]["matchLabels"].keys().isdisjoint({"tier", "team"})
+
+
+@pytest.mark.parametrize(
+    ("setting", "api", "has_ids"),
+    [("auto", "", True), ("auto", OPENSHIFT, False), (True, "", False), (False, OPENSHIFT, True)],
+)
+def test_openshift_assigns_the_ids(setting: object, api: str, has_ids: bool) -> None:
+    for restore in ({}, EVERYTHING["restore"]):
+        values = {**EVERYTHING, "openShift": setting, "restore": restore}
+        for each in render(values, f"--api-versions={api}"):
+            if each["kind"] in ("StatefulSet", "Deployment", "Job"):
+                context = each["spec"]["template"]["spec"]["securityContext"]
+                assert context["runAsNonRoot"]
+                ids = [context.get(name) for name in ("runAsUser", "runAsGroup", "fsGroup")]
+                assert ids == [10001 if has_ids else None] * 3
+
+
+def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> None:
+    commits.require("a012ac6f", tmp_path / "sources")
+    archive = subprocess.check_output([require("git"), "archive", "a012ac6f", "deploy"], cwd=ROOT)
+    subprocess.run([require("tar"), "x"], input=archive, cwd=tmp_path, check=True)
+    release = Release(port, "earlier", tmp_path)
+    values = {"backup": {"existingClaim": "b", "encryptionSecret": "k"}}
+    release.apply(values, chart=tmp_path / "deploy/helm/kvstore")
+    members = release.get("statefulsets", "kvstore", "apps")["spec"]
+    certificate = release.secret("kvstore-client-tls")
+
+    aliased = {"db": {"image": {"repository": "kvstore"}, **values}}
+    parent = parent_chart(tmp_path, "db")
+    assert "set nameOverride=kvstore" in release.apply(aliased, chart=parent, fails=True)
+    release.apply({"db": {**aliased["db"], "nameOverride": "kvstore"}}, chart=parent)
+    release.apply({**values, "commonLabels": {"team": "a"}})
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
+
+    consul = {"consul": {"enabled": True, "tls": True}}
+    assert "was not generated for the Consul" in release.apply(consul, fails=True)
+    release.apply({"consul": {"enabled": True}, "podLabels": {"a": "b"}, "openShift": True})
+    assert release.secret("kvstore-client-tls") == certificate
 
 
 def test_alert_rules_are_the_shipped_ones() -> None:
@@ -113,7 +252,8 @@ def test_every_pod_is_admitted_at_the_restricted_level(port: int, tmp_path: Path
     agent = release.get("deployments", "kvstore-agent", "apps")["spec"]["template"]["spec"]
     job = release.get("jobs", "kvstore-restore-2", "batch")["spec"]["template"]["spec"]
     path = "/api/v1/namespaces/everything/pods?dryRun=All"
-    for spec in (member, agent, job):
+    hook = named(render({**EVERYTHING, "restore": {}}))["Job", "kvstore-auth"]
+    for spec in (member, agent, job, hook["spec"]["template"]["spec"]):
         status, body = release.api.request("POST", path, {"metadata": {"name": "p"}, "spec": spec})
         assert status == 201, body
     root = {"metadata": {"name": "p"}, "spec": {**job, "securityContext": {}}}
@@ -156,6 +296,7 @@ class Members(ExitStack):
         super().__init__()
         self._release = release
         self.processes: dict[str, Any] = {}
+        self.login: tuple[str, ...] = ()
 
     def start(self, *pods: str, ready: bool = True) -> None:
         workload = self._release.get("statefulsets", "kvstore", "apps")
@@ -184,7 +325,22 @@ class Members(ExitStack):
     def cli(self, *arguments: str, pod: str = "kvstore-0") -> str:
         endpoint = f"--endpoints=https://localhost:{self._release.ports[pod, 2379]}"
         authority = f"--cacert={self._release.directory}/kvstore-0-client-tls/ca.crt"
-        return kvstore(endpoint, authority, "--command-timeout=30s", *arguments)
+        return kvstore(endpoint, authority, "--command-timeout=30s", *self.login, *arguments)
+
+    def apply_with_hook(self, values: dict[str, Any], *pods: str) -> None:
+        """Applies the values, starts the pods, and runs the Job for which Helm waits."""
+        release = self._release
+        with ThreadPoolExecutor() as pool:
+            applied = pool.submit(release.apply, values)
+            until(lambda: applied.done() or release.exists("jobs", "kvstore-auth", "batch"), "", 90)
+            assert not applied.done(), applied.result()
+            try:
+                with release.run(release.get("jobs", "kvstore-auth", "batch"), "auth") as job:
+                    self.start(*pods)
+                    assert job.wait(90) == 0, self.log("auth")
+            finally:
+                release.complete("kvstore-auth")
+            applied.result()
 
     def reconfigure(self, *arguments: str) -> None:
         """Retries, because members must have been connected for five seconds."""
@@ -248,7 +404,101 @@ def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
     assert release.secret("kvstore-peer-tls") == peer
 
 
-@pytest.mark.parametrize("storage", ["s3", "claim"])
+def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) -> None:
+    release = Release(port, "secured", tmp_path)
+    password = 'two words: "$(POD)"'
+    release.create_secret("root", {"password": password + "\n"})
+    values = {
+        "replicas": 1,
+        "auth": {"enabled": True, "rootPasswordSecret": "root"},
+        "backup": {"existingClaim": "backups", "interval": "2s"},
+        "consul": {"enabled": True, "tls": True},
+        **{api: {"enabled": True} for api in ("dns", "eureka", "zookeeper")},
+    }
+
+    def target(api: str, protocol: str = "TCP") -> int:
+        """Stands in for kube-proxy."""
+        pod = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]["spec"]
+        (number,) = (
+            each["containerPort"]
+            for exposed in release.get("services", f"kvstore-{api}")["spec"]["ports"]
+            for each in pod["containers"][0]["ports"]
+            if each["name"] == exposed["targetPort"]
+            and each["protocol"] == exposed["protocol"] == protocol
+        )
+        return release.ports["kvstore-0", number]
+
+    with Members(release) as members:
+        members.apply_with_hook(values, "kvstore-0")
+        with pytest.raises(AssertionError, match="user name is empty"):
+            members.cli("get", "k")
+        members.login = (f"--user=root:{password}",)
+        members.cli("service", "register", "web", "--address=10.1.2.3", "--port=80")
+        for path in ("/livez", "/readyz", "/metrics"):
+            members.wait_for("kvstore-0", path)
+
+        query = dns.message.make_query("web.service.consul", "A")
+        for send, protocol in ((dns.query.udp, "UDP"), (dns.query.tcp, "TCP")):
+            assert "10.1.2.3" in str(send(query, "127.0.0.1", 30, target("dns", protocol)))
+        context = ssl.create_default_context(cadata=release.secret("kvstore-client-tls")["ca.crt"])
+        with (
+            socket.create_connection(("127.0.0.1", target("consul")), 30) as raw,
+            context.wrap_socket(raw, server_hostname="kvstore-consul.secured.svc") as consul,
+        ):
+            consul.sendall(b"GET /v1/kv/k HTTP/1.0\r\n\r\n")
+            assert b" 403 " in consul.recv(100)
+        for api, request, response in (
+            ("eureka", b"GET /eureka/apps HTTP/1.0\r\n\r\n", b" 401 "),
+            ("zookeeper", b"ruok", b"imok"),
+        ):
+            with socket.create_connection(("127.0.0.1", target(api)), 30) as connection:
+                connection.sendall(request)
+                assert response in connection.recv(100)
+
+        before = set((tmp_path / "backups").glob("*.json"))
+        until(lambda: set((tmp_path / "backups").glob("*.json")) - before, "a backup", 90)
+        url = release.peer_url("kvstore-1")
+        members.reconfigure("add", "kvstore-1", f"--peer-urls={url}", "--learner")
+        larger = {**values, "replicas": 2, "confirmMembers": 2, "initialClusterState": "existing"}
+        members.apply_with_hook(larger)
+        members.start("kvstore-1", ready=False)
+        members.wait_for("kvstore-1", "/readyz?exclude=non_learner")
+        members.reconfigure("promote", members.member_id("kvstore-1"))
+        assert "10.1.2.3" in members.cli("service", "get", "web", pod="kvstore-1")
+
+        path = "/api/v1/namespaces/secured/secrets/root"
+        assert release.api.request("PATCH", path, {"stringData": {"password": "new"}})[0] == 200
+        with pytest.raises(AssertionError, match="enabled with another password"):
+            members.apply_with_hook(larger)
+        members.cli("auth", "disable")
+        members.apply_with_hook(larger)
+        members.login = ("--user=root:new",)
+        assert "Status: true" in members.cli("auth", "status")
+
+
+def test_enabling_authentication_with_client_certificates(port: int, tmp_path: Path) -> None:
+    release = Release(port, "certificates", tmp_path)
+    authority = CertificateAuthority(tmp_path / "ca")
+    for name in ("server", "job"):
+        issued = authority.issue(name, ("localhost", "kvstore.certificates.svc"))
+        files = {"ca.crt": authority.file, "tls.crt": issued.cert, "tls.key": issued.key}
+        release.create_secret(name, {key: path.read_text() for key, path in files.items()})
+    release.create_secret("root", {"password": "pw"})
+    values = {
+        "replicas": 1,
+        "tls": {"client": {"secretName": "server", "requireCertificates": True}},
+        "auth": {"enabled": True, "rootPasswordSecret": "root", "certificateSecret": "job"},
+    }
+    with Members(release) as members:
+        members.apply_with_hook(values, "kvstore-0")
+        members.apply_with_hook(values)
+        members.login = (f"--cert={issued.cert}", f"--key={issued.key}")
+        with pytest.raises(AssertionError, match="permission denied"):
+            members.cli("put", "k", "v")
+        members.cli("--user=root:pw", "put", "k", "v")
+
+
+@pytest.mark.parametrize("storage", ["s3", "claim", "source"])
 def test_restoring_after_losing_every_volume(port: int, tmp_path: Path, storage: str) -> None:
     release = Release(port, storage, tmp_path)
     release.create_secret("key", {"key": base64.b64encode(os.urandom(32)).decode()})
@@ -278,7 +528,12 @@ def test_restoring_after_losing_every_volume(port: int, tmp_path: Path, storage:
                 members.lose_volume(pod)
 
         source = "latest" if storage == "s3" else backups()[-2]
-        restore = {"backup": backup, "restore": {"from": source, "id": "drill"}}
+        settings: dict[str, Any] = {"from": source, "id": "drill"}
+        if storage == "source":
+            settings["source"] = {"existingClaim": "backups", "encryptionSecret": "key"}
+            backup = {"existingClaim": "rehearsal", "interval": "2s"}
+        restore = {"backup": backup, "restore": settings}
+        stored = backups()
         assert "cannot restore while 3 members exist" in release.apply(restore, fails=True)
         release.uninstall()
         release.apply(restore)
@@ -293,6 +548,9 @@ def test_restoring_after_losing_every_volume(port: int, tmp_path: Path, storage:
             for pod in PODS:
                 release.get("persistentvolumeclaims", f"data-{pod}")
                 assert members.cli("get", "k", pod=pod) == "k\nv\n"
+            if storage == "source":
+                until(lambda: any((tmp_path / "rehearsal").glob("*.json")), "a new backup", 90)
+                assert backups() == stored
 
 
 def test_the_agent_publishes_with_the_permissions_of_the_chart(port: int, tmp_path: Path) -> None:

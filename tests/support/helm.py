@@ -10,6 +10,7 @@ import sys
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.support.tools import require
 __all__ = ("CHART", "Release", "helm", "render")
 
 CHART = ROOT / "deploy" / "helm" / "kvstore"
+_PORTS = (2379, 2380, 2381, 8600, 8500, 8761, 2181)
 
 
 def helm(*arguments: str, values: dict[str, Any], fails: bool = False) -> str:
@@ -38,8 +40,8 @@ def helm(*arguments: str, values: dict[str, Any], fails: bool = False) -> str:
     return done.stderr if fails else done.stdout
 
 
-def render(values: dict[str, Any]) -> list[Any]:
-    text = helm("template", "kvstore", str(CHART), values=values)
+def render(values: dict[str, Any], *flags: str) -> list[Any]:
+    text = helm("template", "kvstore", str(CHART), *flags, values=values)
     return [each for each in yaml.safe_load_all(text) if each]
 
 
@@ -57,14 +59,27 @@ class Release:
         self.api.create("/api/v1/namespaces", {"metadata": {"name": namespace, "labels": labels}})
         self._domain = f"kvstore-members.{namespace}.svc"
         pods = [f"kvstore-{number}" for number in range(4)]
-        listeners = [(pod, number) for pod in pods for number in (2379, 2380, 2381)]
+        listeners = [(pod, number) for pod in pods for number in _PORTS]
         self.ports = dict(zip(listeners, free_ports(len(listeners)), strict=True))
-        names = ["localhost", *(f"{pod}.{self._domain}" for pod in pods)]
+        self._service = f"kvstore.{namespace}.svc"
+        names = ["localhost", self._service, *(f"{pod}.{self._domain}" for pod in pods)]
         (directory / "hosts").write_text("".join(f"127.0.0.1 {name}\n" for name in names))
 
-    def apply(self, values: dict[str, Any], *, fails: bool = False) -> str:
-        arguments = ("upgrade", "--install", "kvstore", str(CHART), *self._flags)
+    def apply(self, values: dict[str, Any], *, fails: bool = False, chart: Path = CHART) -> str:
+        arguments = ("upgrade", "--install", "kvstore", str(chart), "--timeout=3m", *self._flags)
         return helm(*arguments, values=values, fails=fails)
+
+    def exists(self, plural: str, name: str, group: str) -> bool:
+        path = f"/apis/{group}/v1/namespaces/{self.namespace}/{plural}/{name}"
+        return self.api.request("GET", path)[0] == 200
+
+    def complete(self, job: str) -> None:
+        """Sets the conditions for which Helm waits."""
+        now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
+        conditions = [
+            {"type": each, "status": "True"} for each in ("SuccessCriteriaMet", "Complete")
+        ]
+        self.mark_succeeded(job, conditions=conditions, startTime=now, completionTime=now)
 
     def uninstall(self) -> None:
         subprocess.check_output([require("helm"), "uninstall", "kvstore", *self._flags])
@@ -77,10 +92,10 @@ class Release:
         assert status == 200, body
         return body
 
-    def mark_succeeded(self, job: str) -> None:
+    def mark_succeeded(self, job: str, **fields: Any) -> None:
         """Stands in for the Job controller."""
         path = f"/apis/batch/v1/namespaces/{self.namespace}/jobs/{job}/status"
-        update = self.get("jobs", job, "batch") | {"status": {"succeeded": 1}}
+        update = self.get("jobs", job, "batch") | {"status": {"succeeded": 1, **fields}}
         status, body = self.api.request("PUT", path, update)
         assert status == 200, body
 
@@ -106,7 +121,8 @@ class Release:
     @contextmanager
     def run(self, workload: Any, pod: str) -> Iterator[subprocess.Popen[bytes]]:
         """Runs the workload's container with its arguments, variables and volumes. Only ports and
-        mount paths change. A private /etc/hosts keeps the names, so certificates must match."""
+        mount paths change. A private /etc/hosts keeps the names, so certificates must match. The
+        client Service leads to the first member."""
         spec = workload["spec"]["template"]["spec"]
         (container,) = spec["containers"]
         volumes = {each["name"]: each for each in spec["volumes"]}
@@ -125,6 +141,8 @@ class Release:
 
         def localize(word: str) -> str:
             word = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], word)
+            first = self.ports["kvstore-0", 2379]
+            word = word.replace(f"{self._service}:2379", f"{self._service}:{first}")
             for (name, port), free in self.ports.items():
                 word = word.replace(
                     f"{name}.{self._domain}:{port}", f"{name}.{self._domain}:{free}"
@@ -135,7 +153,8 @@ class Release:
 
         script = 'mount --bind "$0" /etc/hosts && exec "$@"'
         command = [require("unshare"), "--map-root-user", "--mount", "sh", "-c", script]
-        command += [str(self.directory / "hosts"), sys.executable, "-m", "kvstore.cli.main"]
+        command += [str(self.directory / "hosts"), sys.executable]
+        command += container.get("command", ("python3", "-m", "kvstore.cli.main"))[1:]
         command += map(localize, container["args"])
         local = environment(**{name: localize(value) for name, value in variables.items()})
         with (

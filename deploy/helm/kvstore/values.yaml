@@ -1,3 +1,11 @@
+# As a dependency, the chart also accepts `enabled`, and reads global.imageRegistry and global.imagePullSecrets.
+
+# Replaces `kvstore`, or the dependency's alias, in names and selectors. Changing it later creates a new, empty cluster.
+nameOverride: ""
+# Added to the resources' own metadata. For pods, use podLabels and podAnnotations.
+commonLabels: {}
+commonAnnotations: {}
+
 image:
   # Required: the image that you built with `docker build` and pushed to your registry.
   repository: ""
@@ -27,6 +35,40 @@ tls:
     # Require client certificates from the CA in ca.crt, and use their common names as user names. Needs secretName.
     requireCertificates: false
 
+# Creates the user `root` and enables authentication, in a Job that runs after each installation and upgrade.
+auth:
+  enabled: false
+  # Required: a Secret with root's password in the entry `password`.
+  rootPasswordSecret: ""
+  # A Secret with tls.crt and tls.key for the Job, if tls.client.requireCertificates is set.
+  certificateSecret: ""
+
+# The Service for etcd clients, on port 2379.
+service:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  labels: {}
+  annotations: {}
+  # Also accepted: nodePort, externalTrafficPolicy, loadBalancerClass and loadBalancerSourceRanges.
+
+# Each of these opens a port on the members and creates the Service NAME-dns, NAME-consul and so on. `service` takes the
+# settings above, and `port`. With `tls`, the port uses the certificate and the settings in tls.client.
+dns:
+  enabled: false
+  service: {port: 53, type: ClusterIP, labels: {}, annotations: {}}
+consul:
+  enabled: false
+  tls: false
+  service: {port: 8500, type: ClusterIP, labels: {}, annotations: {}}
+eureka:
+  enabled: false
+  tls: false
+  service: {port: 8761, type: ClusterIP, labels: {}, annotations: {}}
+zookeeper:
+  enabled: false
+  tls: false
+  service: {port: 2181, type: ClusterIP, labels: {}, annotations: {}}
+
 # One volume per member. Kubernetes does not allow these to change after installation.
 persistence:
   size: 10Gi
@@ -49,7 +91,13 @@ antiAffinity: required
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+podLabels: {}
 podAnnotations: {}
+# Lets OpenShift assign the user and group IDs, as its restricted SCCs require. `auto` does so for a new release on
+# OpenShift. Otherwise pods run as 10001.
+openShift: auto
+# Merged into each pod's security context, such as {runAsUser: 2000, fsGroup: 2000}.
+podSecurityContext: {}
 # Annotations of the members' service account, such as a cloud role with access to the backup bucket.
 serviceAccountAnnotations: {}
 
@@ -72,8 +120,17 @@ backup:
 
 # While `from` is set, no member runs, and one Job per member restores the backup into a new volume.
 restore:
-  # `latest`, or the name of a backup in the backup destination.
+  # `latest`, or the name of a backup in the source.
   from: ""
+  # Where to read the backup, with the same meanings as in `backup`. If neither `destination` nor `existingClaim` is set,
+  # all settings come from `backup`. Otherwise none does.
+  source:
+    destination: ""
+    existingClaim: ""
+    encryptionSecret: ""
+    s3:
+      endpoint: ""
+      credentialsSecret: ""
   # Required with `from`: a name that no earlier restore has used. It distinguishes the new cluster from earlier ones.
   id: ""
   # Must exceed the number of writes since the backup, so that watchers resynchronize. 0 keeps the backup's history.

@@ -1,5 +1,20 @@
+{{/* `kvstore`, or the alias that a parent chart has given to this one. */}}
+{{- define "kvstore.application" -}}
+{{ .Values.nameOverride | default (lower .Chart.Name | replace "_" "-") }}
+{{- end }}
+
 {{- define "kvstore.name" -}}
-{{ contains "kvstore" .Release.Name | ternary .Release.Name (printf "%s-kvstore" .Release.Name) }}
+{{- $application := include "kvstore.application" . }}
+{{- and (eq $application "kvstore") (contains "kvstore" .Release.Name) | ternary .Release.Name (printf "%s-%s" .Release.Name $application) }}
+{{- end }}
+
+{{/* The container ports of the optional APIs that are enabled, as YAML. */}}
+{{- define "kvstore.apis" -}}
+{{- range $api, $port := dict "dns" 8600 "consul" 8500 "eureka" 8761 "zookeeper" 2181 }}
+{{- if (get $.Values $api).enabled }}
+{{ $api }}: {{ $port }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/* The domain of the members' DNS names. */}}
@@ -20,24 +35,39 @@ https://{{ include "kvstore.name" . }}.{{ .Release.Namespace }}.svc:2379
 
 {{/* Takes (list $ COMPONENT). */}}
 {{- define "kvstore.selector" -}}
-app.kubernetes.io/name: kvstore
+app.kubernetes.io/name: {{ include "kvstore.application" (first .) | quote }}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The name, namespace and labels of a resource. Takes (list $ NAME_SUFFIX). */}}
+{{/* The metadata of a resource. Takes (list $ NAME_SUFFIX), and optionally a dict with more labels and annotations. */}}
 {{- define "kvstore.metadata" -}}
-name: {{ include "kvstore.name" (first .) }}{{ last . }}
+name: {{ include "kvstore.name" (first .) }}{{ index . 1 }}
 namespace: {{ (first .).Release.Namespace | quote }}
-labels:
-  {{- include "kvstore.labels" (first .) | nindent 2 }}
+{{ include "kvstore.labelsAndAnnotations" (list (first .) (eq (len .) 3 | ternary (last .) dict)) }}
+{{- end }}
+
+{{/* Takes (list $ DICT), as above. */}}
+{{- define "kvstore.labelsAndAnnotations" -}}
+{{- $root := first . }}
+{{- $standard := include "kvstore.labels" $root | fromYaml -}}
+labels: {{ mergeOverwrite $standard $root.Values.commonLabels ((last .).labels | default dict) | toJson }}
+{{- with mergeOverwrite dict $root.Values.commonAnnotations ((last .).annotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{- define "kvstore.labels" -}}
-app.kubernetes.io/name: kvstore
+app.kubernetes.io/name: {{ include "kvstore.application" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ printf "kvstore-%s" .Chart.Version | replace "+" "_" | quote }}
+{{- end }}
+
+{{/* Takes (list $ COMPONENT). */}}
+{{- define "kvstore.podLabels" -}}
+{{ mergeOverwrite (include "kvstore.selector" . | fromYaml) (first .).Values.podLabels | toJson }}
 {{- end }}
 
 {{/* Takes (list $ "peer") or (list $ "client"). */}}
@@ -51,21 +81,29 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- regexFindAll "BEGINCERTIFICATE-+[^-]+" $bundle -1 | uniq | sortAlpha | join "," }}
 {{- end }}
 
+{{/* Not empty if OpenShift assigns the IDs. Members that already have a user ID keep it, because it owns their files. */}}
+{{- define "kvstore.openShift" -}}
+{{- if ne (toString .Values.openShift) "auto" }}
+{{- if .Values.openShift }}true{{ end }}
+{{- else if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+{{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvstore.name" .) }}
+{{- if ne (dig "spec" "template" "spec" "securityContext" "runAsGroup" 0 $members | int) 10001 }}true{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* Settings of every pod. */}}
 {{- define "kvstore.pod" -}}
 # Service links would define KVSTORE_* variables, which kvstore reads as configuration.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-{{- with .Values.image.pullSecrets }}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not (include "kvstore.openShift" .) }}
+{{- $context = merge $context (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) }}
+{{- end }}
+securityContext: {{ mergeOverwrite $context .Values.podSecurityContext | toJson }}
+{{- with concat .Values.image.pullSecrets ((.Values.global).imagePullSecrets | default list) }}
 imagePullSecrets:
   {{- range . }}
-  - name: {{ quote . }}
+  - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
   {{- end }}
 {{- end }}
 {{- with .Values.nodeSelector }}
@@ -81,7 +119,11 @@ priorityClassName: {{ quote . }}
 
 {{/* Settings of every container. */}}
 {{- define "kvstore.container" -}}
-image: {{ printf "%s:%s" (required "image.repository is not set: set it to the kvstore image in your registry" .Values.image.repository) (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- $repository := required "image.repository is not set: set it to the kvstore image in your registry" .Values.image.repository }}
+{{- if and (.Values.global).imageRegistry (not (regexMatch "^(localhost|[^/]*[.:][^/]*)/" $repository)) }}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .Values.global.imageRegistry) $repository }}
+{{- end -}}
+image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -120,40 +162,40 @@ storageClassName: {{ quote . }}
 {{- end }}
 {{- end }}
 
-{{/* Empty if backups are disabled. */}}
-{{- define "kvstore.backupDestination" -}}
-{{ if .Values.backup.existingClaim }}/backups{{ else }}{{ .Values.backup.destination }}{{ end }}
+{{/* Takes the values `backup` or `restore.source`. Empty if they name no place. */}}
+{{- define "kvstore.location" -}}
+{{ if .existingClaim }}/backups{{ else }}{{ .destination }}{{ end }}
 {{- end }}
 
-{{/* The mounts and volumes that members and restore Jobs have in common. */}}
+{{/* The mounts and volumes that members and restore Jobs have in common. They take (list $ VALUES), as above. */}}
 {{- define "kvstore.mounts" -}}
 - {name: data, mountPath: /var/lib/kvstore}
 - {name: tmp, mountPath: /tmp}
-{{- if .Values.backup.existingClaim }}
-- {name: backups, mountPath: /backups}
+{{- if (last .).existingClaim }}
+- {name: backups, mountPath: /backups{{ if (last .).readOnly }}, readOnly: true{{ end }}}
 {{- end }}
-{{- if .Values.backup.encryptionSecret }}
+{{- if (last .).encryptionSecret }}
 - {name: backup-key, mountPath: /etc/kvstore/backup, readOnly: true}
 {{- end }}
-{{- range .Values.extraVolumeMounts }}
+{{- range (first .).Values.extraVolumeMounts }}
 - {{ toJson . }}
 {{- end }}
 {{- end }}
 
 {{- define "kvstore.volumes" -}}
 - {name: tmp, emptyDir: {}}
-{{- with .Values.backup.existingClaim }}
+{{- with (last .).existingClaim }}
 - name: backups
-  persistentVolumeClaim: {claimName: {{ quote . }}}
+  persistentVolumeClaim: {claimName: {{ quote . }}{{ if (last $).readOnly }}, readOnly: true{{ end }}}
 {{- end }}
-{{- with .Values.backup.encryptionSecret }}
+{{- with (last .).encryptionSecret }}
 - name: backup-key
   secret:
     secretName: {{ quote . }}
     defaultMode: 0440
     items: [{key: key, path: key}]
 {{- end }}
-{{- range .Values.extraVolumes }}
+{{- range (first .).Values.extraVolumes }}
 - {{ toJson . }}
 {{- end }}
 {{- end }}

@@ -13,6 +13,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ quote $role }}
+  {{- include "kvstore.labelsAndAnnotations" (list $ dict) | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [services, pods]
@@ -25,6 +26,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ quote $role }}
+  {{- include "kvstore.labelsAndAnnotations" (list $ dict) | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ quote $role }}}
 subjects: [{{ toJson $subject }}]
 {{- $namespaces := list }}
@@ -38,6 +40,7 @@ kind: Role
 metadata:
   name: {{ quote $role }}
   namespace: {{ quote . }}
+  {{- include "kvstore.labelsAndAnnotations" (list $ dict) | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [services]
@@ -51,6 +54,7 @@ kind: RoleBinding
 metadata:
   name: {{ quote $role }}
   namespace: {{ quote . }}
+  {{- include "kvstore.labelsAndAnnotations" (list $ dict) | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ quote $role }}}
 subjects: [{{ toJson $subject }}]
 {{- end }}
@@ -66,8 +70,7 @@ spec:
       {{- include "kvstore.selector" (list . "agent") | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "kvstore.selector" (list . "agent") | nindent 8 }}
+      labels: {{ include "kvstore.podLabels" (list . "agent") }}
     spec:
       serviceAccountName: {{ $name }}
       {{- include "kvstore.pod" . | nindent 6 }}

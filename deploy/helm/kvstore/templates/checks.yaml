@@ -4,8 +4,12 @@
 {{- $agent := .Values.agent }}
 {{- $tls := .Values.tls }}
 
+{{- if and (hasKey .Values "enabled") (not .Values.enabled) }}
+{{- fail (printf "enabled=false has no effect: add `condition: %s.enabled` to the parent chart's dependency" .Chart.Name) }}
+{{- end }}
+
 {{- if or (gt (len $name) 52) (not (regexMatch "^[a-z][-a-z0-9]*$" $name)) }}
-{{- fail (printf "cannot name resources %q: use a release name without dots that starts with a letter and has at most 44 characters" $name) }}
+{{- fail (printf "cannot name resources %q: use a release name without dots that starts with a letter and is short enough for this name to have at most 52 characters" $name) }}
 {{- end }}
 
 {{- if eq (include "kvstore.tlsSecret" (list . "peer")) (include "kvstore.tlsSecret" (list . "client")) }}
@@ -30,14 +34,57 @@
 {{- end }}
 {{- end }}
 
-{{- if and $backup.destination $backup.existingClaim }}
-{{- fail "backup.destination and backup.existingClaim are both set: choose one" }}
+{{- $auth := .Values.auth }}
+{{- if $auth.enabled }}
+{{- if not $auth.rootPasswordSecret }}
+{{- fail "auth.enabled needs auth.rootPasswordSecret: set it to a Secret with the entry `password`" }}
 {{- end }}
-{{- if and (or $backup.s3.endpoint $backup.s3.credentialsSecret) (not $backup.destination) }}
-{{- fail "backup.s3 has no effect without backup.destination: set it to s3://bucket/prefix" }}
+{{- if ne $tls.client.requireCertificates (not (empty $auth.certificateSecret)) }}
+{{- fail "auth.certificateSecret and tls.client.requireCertificates need each other: set both or neither" }}
 {{- end }}
-{{- if and (or $backup.interval (toString $backup.retainCount) $backup.retainAge $backup.encryptionSecret .Values.restore.from) (not (include "kvstore.backupDestination" .)) }}
-{{- fail "backup and restore settings need a destination: set backup.destination or backup.existingClaim" }}
+{{- if and $agent.enabled (not (or $agent.tokenSecret $agent.certificateSecret)) }}
+{{- fail "auth.enabled would reject the agent: set agent.tokenSecret" }}
+{{- end }}
+{{- else if or $auth.rootPasswordSecret $auth.certificateSecret }}
+{{- fail "auth.rootPasswordSecret and auth.certificateSecret have no effect: set auth.enabled=true" }}
+{{- end }}
+
+{{- $services := dict "service" .Values.service }}
+{{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
+{{- $settings := get $.Values $api }}
+{{- $_ := set $services (print $api ".service") $settings.service }}
+{{- if and $tls.client.requireCertificates (ne $api "dns") (not $settings.tls) (not $auth.enabled) }}
+{{- fail (printf "%s.enabled would give full access to clients without a certificate: set %s.tls or auth.enabled" $api $api) }}
+{{- end }}
+{{- range $.Values.extraArgs }}
+{{- if regexMatch (printf "^--listen-%s(=|$)" $api) . }}
+{{- fail (printf "extraArgs cannot contain %s: %s.enabled sets that flag" . $api) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- range $path, $service := $services }}
+{{- if and (or $service.nodePort $service.externalTrafficPolicy) (eq $service.type "ClusterIP") }}
+{{- fail (printf "nodePort and externalTrafficPolicy have no effect: set %s.type to NodePort or LoadBalancer" $path) }}
+{{- end }}
+{{- if and (or $service.loadBalancerClass $service.loadBalancerSourceRanges) (ne $service.type "LoadBalancer") }}
+{{- fail (printf "loadBalancerClass and loadBalancerSourceRanges have no effect: set %s.type to LoadBalancer" $path) }}
+{{- end }}
+{{- end }}
+
+{{- $source := .Values.restore.source }}
+{{- range $path, $place := dict "backup" $backup "restore.source" $source }}
+{{- if and $place.destination $place.existingClaim }}
+{{- fail (printf "%s.destination and %s.existingClaim are both set: choose one" $path $path) }}
+{{- end }}
+{{- if and (or $place.s3.endpoint $place.s3.credentialsSecret) (not $place.destination) }}
+{{- fail (printf "%s.s3 has no effect without %s.destination: set it to s3://bucket/prefix" $path $path) }}
+{{- end }}
+{{- end }}
+{{- if and (or $backup.interval (toString $backup.retainCount) $backup.retainAge $backup.encryptionSecret) (not (include "kvstore.location" $backup)) }}
+{{- fail "backup settings need a destination: set backup.destination or backup.existingClaim" }}
+{{- end }}
+{{- if and (not (include "kvstore.location" $source)) (or $source.encryptionSecret (and .Values.restore.from (not (include "kvstore.location" $backup)))) }}
+{{- fail "restore settings need a destination: set restore.source.destination or restore.source.existingClaim" }}
 {{- end }}
 {{- if and .Values.restore.from (not .Values.restore.id) }}
 {{- fail "restore.from needs restore.id: set it to a name that no earlier restore has used" }}
@@ -59,6 +106,15 @@
 
 {{- /* `lookup` finds nothing during `helm template`. */}}
 {{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- /* Earlier versions of the chart, which set no helm.sh/chart label, ignored aliases. */}}
+{{- if and (not $members) (not .Values.nameOverride) (ne .Chart.Name "kvstore") }}
+{{- $unaliased := include "kvstore.name" (dict "Release" .Release "Chart" .Chart "Values" (dict "nameOverride" "kvstore")) }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $unaliased }}
+{{- if not (dig "metadata" "labels" "helm.sh/chart" "" .) }}
+{{- fail (printf "the alias %s would replace the StatefulSet %s with an empty cluster: set nameOverride=kvstore to keep it, or another nameOverride to add a cluster" $.Chart.Name $unaliased) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $running := dig "spec" "replicas" 0 $members | int }}
 {{- if and $running .Values.restore.from }}
 {{- fail (printf "cannot restore while %d members exist: uninstall the release and delete its volumes first" $running) }}

@@ -1,8 +1,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "kvstore.metadata" (list . "") | nindent 2 }}
-  annotations: {{ toJson .Values.serviceAccountAnnotations }}
+  {{- include "kvstore.metadata" (list . "" (dict "annotations" .Values.serviceAccountAnnotations)) | nindent 2 }}
 automountServiceAccountToken: false
 ---
 # These settings matter only to a member with an empty volume. They are not in the pod template, so that changing them
@@ -43,8 +42,7 @@ spec:
       {{- include "kvstore.selector" (list . "member") | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "kvstore.selector" (list . "member") | nindent 8 }}
+      labels: {{ include "kvstore.podLabels" (list . "member") }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: {{ include "kvstore.name" . }}
@@ -63,6 +61,9 @@ spec:
             - --listen-peer-urls=https://0.0.0.0:2380
             - --initial-advertise-peer-urls=https://$(POD).{{ include "kvstore.domain" . }}:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
+            {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
+            - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
+            {{- end }}
             - --auto-compaction-retention={{ if kindIs "string" .Values.compactionRetention }}{{ .Values.compactionRetention }}{{ else }}{{ int64 .Values.compactionRetention }}{{ end }}
             - --cert-file=/etc/kvstore/client/tls.crt
             - --key-file=/etc/kvstore/client/tls.key
@@ -76,7 +77,7 @@ spec:
             - --peer-trusted-ca-file=/etc/kvstore/peer/ca.crt
             # A pod's address changes when it is replaced, and DNS lags behind. The dedicated CA identifies peers.
             - --peer-skip-client-san-verification
-            {{- with include "kvstore.backupDestination" . }}
+            {{- with include "kvstore.location" .Values.backup }}
             - {{ printf "--backup-destination=%s" . | quote }}
             {{- end }}
             {{- with .Values.backup.interval }}
@@ -112,6 +113,12 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+            {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
+            - {name: {{ $api }}, containerPort: {{ $port }}}
+            {{- if eq $api "dns" }}
+            - {name: dns-udp, containerPort: {{ $port }}, protocol: UDP}
+            {{- end }}
+            {{- end }}
           # Allows ten minutes to open a large database.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
@@ -131,13 +138,13 @@ spec:
           volumeMounts:
             - {name: client-tls, mountPath: /etc/kvstore/client, readOnly: true}
             - {name: peer-tls, mountPath: /etc/kvstore/peer, readOnly: true}
-            {{- include "kvstore.mounts" . | nindent 12 }}
+            {{- include "kvstore.mounts" (list . .Values.backup) | nindent 12 }}
       volumes:
         - name: client-tls
           secret: {secretName: {{ include "kvstore.tlsSecret" (list . "client") }}, defaultMode: 0440}
         - name: peer-tls
           secret: {secretName: {{ include "kvstore.tlsSecret" (list . "peer") }}, defaultMode: 0440}
-        {{- include "kvstore.volumes" . | nindent 8 }}
+        {{- include "kvstore.volumes" (list . .Values.backup) | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: data

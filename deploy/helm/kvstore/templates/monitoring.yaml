@@ -2,10 +2,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "kvstore.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.monitoring.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "kvstore.metadata" (list . "" (dict "labels" .Values.monitoring.labels)) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -15,16 +12,17 @@ spec:
       relabelings:
         # A pod's name is stable, unlike its address.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+        {{- if not (contains "kvstore" (include "kvstore.name" .)) }}
+        # The alert rules select the jobs whose name contains "kvstore".
+        - {action: replace, replacement: {{ printf "%s/%s-kvstore" .Release.Namespace (include "kvstore.name" .) | quote }}, targetLabel: job}
+        {{- end }}
 {{- end }}
 {{- if .Values.monitoring.alertRules }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "kvstore.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.monitoring.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "kvstore.metadata" (list . "" (dict "labels" .Values.monitoring.labels)) | nindent 2 }}
 spec:
   {{- /* A symbolic link to deploy/monitoring/alerts.yml, which `helm package` resolves. */}}
   {{- .Files.Get "files/alerts.yml" | nindent 2 }}

@@ -3,6 +3,10 @@ Restores run in Jobs while no member runs. An init container would restore again
 that member would rejoin with its old ID but without its votes.
 */}}
 {{- if .Values.restore.from }}
+{{- $source := .Values.backup }}
+{{- if include "kvstore.location" .Values.restore.source }}
+{{- $source = merge (dict "readOnly" true) .Values.restore.source }}
+{{- end }}
 {{- range $number := until (int .Values.replicas) }}
 {{- with $ }}
 {{- $pod := printf "%s-%d" (include "kvstore.name" .) $number }}
@@ -29,8 +33,7 @@ spec:
   backoffLimit: 2
   template:
     metadata:
-      labels:
-        {{- include "kvstore.selector" (list . "restore") | nindent 8 }}
+      labels: {{ include "kvstore.podLabels" (list . "restore") }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       restartPolicy: Never
@@ -43,7 +46,7 @@ spec:
           args:
             - snapshot
             - restore
-            {{- $destination := include "kvstore.backupDestination" . | trimSuffix "/" }}
+            {{- $destination := include "kvstore.location" $source | trimSuffix "/" }}
             {{- if eq .Values.restore.from "latest" }}
             - {{ quote $destination }}
             - --latest
@@ -59,27 +62,27 @@ spec:
             - --bump-revision={{ int64 . }}
             - --mark-compacted
             {{- end }}
-            {{- with .Values.backup.s3.endpoint }}
+            {{- with $source.s3.endpoint }}
             - {{ printf "--s3-endpoint=%s" . | quote }}
             {{- end }}
-            {{- if .Values.backup.encryptionSecret }}
+            {{- if $source.encryptionSecret }}
             - --encryption-key-file=/etc/kvstore/backup/key
             {{- end }}
             {{- range .Values.restore.extraArgs }}
             - {{ quote . }}
             {{- end }}
           env: {{ toJson .Values.extraEnv }}
-          {{- with .Values.backup.s3.credentialsSecret }}
+          {{- with $source.s3.credentialsSecret }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
-            {{- include "kvstore.mounts" . | nindent 12 }}
+            {{- include "kvstore.mounts" (list . $source) | nindent 12 }}
       volumes:
         - name: data
           persistentVolumeClaim: {claimName: data-{{ $pod }}}
-        {{- include "kvstore.volumes" . | nindent 8 }}
+        {{- include "kvstore.volumes" (list . $source) | nindent 8 }}
 {{- end }}
 {{- end }}
 {{- end }}
