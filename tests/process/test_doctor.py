@@ -220,6 +220,50 @@ def test_the_latest_backup_is_read_by_the_member(tmp_path: Path) -> None:
         assert "not in any member's" in found(examine(cluster.endpoints), "backups", "critical")
 
 
+@pytest.mark.slow
+def test_large_backups_in_each_members_own_directory(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, size=3)
+    with cluster, Client(cluster.endpoints, timeout=within_s(30)) as client:
+        for number in range(20):
+            client.put(str(number), os.urandom(1_000_000))
+        for server in cluster.servers:
+            server.stop()
+            server.extra = (f"--backup-destination={tmp_path}/backups-{server.name}",)
+        for server in cluster.servers:
+            server.start(wait=False)
+        until(lambda: any("backup saved" in each.log() for each in cluster.servers), timeout_s=90)
+        until(lambda: all(each.healthy() for each in cluster.servers))
+        report = examine(cluster.endpoints, "--scan-timeout=1m")
+        assert report["checks"]["backups"]["status"] == "ok"
+        assert "read the latest backup" in found(report, "backups", "info")
+        report = examine(cluster.endpoints, "--scan-timeout=1ms")
+        assert "read the start of the latest backup" in found(report, "backups", "info")
+
+
+@pytest.mark.slow
+def test_partitioned_member_without_a_login_or_metrics(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, size=3)
+    first, second, third = cluster.servers
+    with PeerProxy(random.Random(0)) as proxy:
+        for server, port in zip(cluster.servers, free_ports(3), strict=True):
+            server.advertised_peer_port = proxy.add(server.name, server.peer_port)
+            server.extra = (f"--listen-client-http-urls=http://127.0.0.1:{port}",)
+        for server in cluster.servers:
+            server.cluster = ",".join(f"{each.name}={each.peer_url}" for each in cluster.servers)
+        with cluster:
+            for command in ("user add root:pw", "auth enable"):
+                flags = [f"--endpoints={third.endpoint}", "--command-timeout=30s"]
+                assert CliRunner().invoke(cli, [*command.split(), *flags]).exit_code == 0
+            cut = Rules(cut=Cut.REFUSE)
+            for other in ("n1", "n2"):
+                proxy.set(other, "n3", cut, cut)
+                proxy.set("n3", other, cut, cut)
+            until(lambda: first.healthy() and second.healthy() and not third.healthy())
+            report = examine(first.endpoint, "--user=root:pw", "--command-timeout=5s")
+            assert "n3: cannot serve reads: it has no leader" in found(report, "quorum", "warning")
+            assert "one more failure" in found(report, "quorum", "critical")
+
+
 async def write_revisions(endpoints: str) -> None:
     async with AsyncClient(endpoints, timeout=within_s(30)) as client:
         for _ in range(20):
