@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import yaml
 
 from kvstore.base.faults import CHOICES, POINTS
 from kvstore.mesh.proxyless.bootstrap import XdsServer, bootstrap
@@ -49,9 +50,7 @@ FOREIGN_NAMES = {
     "prometheus_client",
     "kv.local",
     *("aws.env", "ca.crt", "kvstore.kvstore.svc", "tls.crt", "tls.key"),
-    # Values of the Helm chart.
-    *("agent.tokenSecret", "backup.existingClaim", "image.tag", "restore.extraArgs"),
-    *("restore.from", "restore.id", "tls.client.secretName", "tls.peer.secretName"),
+    *("global.imagePullSecrets", "global.imageRegistry"),  # values of a parent Helm chart
     *("jute.maxbuffer", "zkCli.sh", "zookeeper.version"),
     # Settings of ZooKeeper's clients.
     *("application.properties", "spring.application.name", "spring.cloud.zookeeper.discovery.root"),
@@ -77,6 +76,7 @@ FOREIGN_CLASSES = {
     *("QuotaExceeded", "ReconfigDisabled"),
 }
 FOREIGN_FLAGS = {
+    *("--reset-then-reuse-values", "--reuse-values"),  # Helm
     "--workload",
     *("--cascade", "--create-namespace", "--from-env-file"),
     *("--http1", "--http2-prior-knowledge"),
@@ -169,9 +169,25 @@ def protocol_names() -> frozenset[str]:
     return frozenset(names)
 
 
+@cache
+def deployment_names() -> frozenset[str]:
+    """Returns the values of the Helm chart, and the names of the alerts."""
+
+    def paths(values: object) -> Iterator[str]:
+        for name, value in values.items() if isinstance(values, dict) else ():
+            yield name
+            yield from (f"{name}.{each}" for each in paths(value))
+
+    chart = yaml.safe_load(text_of(ROOT / "deploy/helm/kvstore/values.yaml"))
+    alerts = re.findall(r"alert: (\w+)", text_of(ROOT / "deploy/monitoring/alerts.yml"))
+    return frozenset((*paths(chart), *alerts))
+
+
 def problem(span: str) -> str | None:
     """Returns an error if the span refers to something in this project that does not exist."""
     if span in FOREIGN_NAMES or span in FAULT_NAMES or span.endswith(DNS_NAMES):
+        return None
+    if span in deployment_names():
         return None
     if FILE.match(span):
         here = (ROOT / span).exists()
