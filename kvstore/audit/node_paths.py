@@ -24,6 +24,5 @@ def acl_entries(acl: Iterable[Any]) -> list[str]:
 
 
 def _subject(scheme: str, id_: str) -> str:
-    if scheme == "auth":  # the ID is ignored, but users often put their credentials there
-        return ""
-    return id_.partition(":")[0] if scheme == "digest" else id_
+    """ZooKeeper ignores the ID of `auth`, but users often put their credentials there."""
+    return {"auth": "", "digest": id_.partition(":")[0]}.get(scheme, id_)

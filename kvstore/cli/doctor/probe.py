@@ -223,7 +223,6 @@ class Probe:
 
     def read_backup(self, seconds: float) -> None:
         """Has the member read the latest backup. This host may lack its disk, bucket and key."""
-        self.member.errors["backup"] = "timed out"
         with self._source("backup"):
             request = diagnostics_pb2.ReportRequest(backup_ms=round(seconds * 1000))
             report = self._call(request, seconds + BACKUP_LISTING_S)
@@ -233,7 +232,6 @@ class Probe:
             self.member.backup = BackupCheck(
                 found.name, found.revision, found.error, found.complete
             )
-            del self.member.errors["backup"]
 
     def scan_prefixes(self, seconds: float) -> tuple[list[PrefixSize] | None, str]:
         """Returns the largest prefixes, and why they are missing or incomplete."""

@@ -147,8 +147,11 @@ def backups(cluster: ClusterObservation) -> Findings:
         yield Finding("warning", "", "no backup has succeeded yet", remedy)
     elif failures:
         message = f"{failures:.0f} backup attempts have failed since the members started"
-        is_late = age_s > interval_s
-        yield Finding("warning", "", message, remedy) if is_late else Finding("info", "", message)
+        yield (
+            Finding("warning", "", message, remedy)
+            if age_s > interval_s
+            else Finding("info", "", message)
+        )
     else:
         yield Finding("info", "", f"no backup is overdue (interval: {_duration(interval_s)})")
     yield from _latest_backup(cluster)

@@ -51,7 +51,7 @@ _PATTERNS: Final = [(re.compile(each, re.DOTALL), spec.split()) for each, spec i
 def describe(operation: str, query: Mapping[str, str], body: object) -> Fields:
     """Returns the listed fields that a request has."""
     fields: Fields = {}
-    operation = re.sub("/{2,}", "/", operation)
+    operation = re.sub("/{2,}", "/", operation)  # Eureka ignores empty segments
     for pattern, items in _PATTERNS:
         for item in items if pattern.fullmatch(operation) else ():
             name, _, sources = item.partition("=")
@@ -75,9 +75,7 @@ def _find(value: object, path: Sequence[str]) -> Iterator[str | int]:
         if isinstance(value, str | int) and value != "":
             yield value
     elif isinstance(value, list):
-        for each in value:
-            if isinstance(each, Mapping):
-                yield from _find(each, path)
+        yield from (part for each in value if isinstance(each, dict) for part in _find(each, path))
     elif isinstance(value, Mapping):
         for name, each in value.items():
             if path[0] in ("*", _normalize(name)):

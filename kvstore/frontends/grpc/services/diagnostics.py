@@ -67,8 +67,9 @@ class DiagnosticsService(GrpcService):
                 response.has_backup = bool(last := status["last"])
                 response.backup_revision = last["revision"] if last else 0
         if request.backup_ms and self.check_backup is not None:
-            fields = await self.check_backup(request.backup_ms / 1000)
-            response.backup.CopyFrom(pb.BackupCheck(**fields))
+            response.backup.CopyFrom(
+                pb.BackupCheck(**await self.check_backup(request.backup_ms / 1000))
+            )
         if request.scan_ms:
             await self._scan_prefixes(request.scan_ms / 1000, response)
         return response
