@@ -26,6 +26,7 @@ __all__ = (
     "KVSTORE",
     "KVSTORE_JOURNAL",
     "KVSTORE_MARKS",
+    "SCHEMA",
     "STORAGE_VERSION",
     "TERM",
     "stored_revision",
@@ -54,6 +55,8 @@ CONF_STATE: Final = b"confState"
 COMPACTION: Final = b"scheduledCompactRev"
 COMPACTED: Final = b"finishedCompactRev"
 STORAGE_VERSION: Final = b"storageVersion"
+SCHEMA: Final = b"3.6.0"
+"""The storage version of exported backups. etcd 3.4 and 3.5 ignore it."""
 AUTH_ENABLED: Final = b"authEnabled"
 AUTH_REVISION: Final = b"authRevision"
 

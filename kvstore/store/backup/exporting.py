@@ -72,6 +72,7 @@ def _meta(txn: ReadTxn, state: AppliedState) -> list[Record]:
         (buckets.INDEX, buckets.NUMBER.pack(state.applied_index)),
         (buckets.TERM, buckets.NUMBER.pack(state.applied_term)),
         (buckets.CONF_STATE, _conf_state(conf.voters, conf.learners)),
+        (buckets.STORAGE_VERSION, buckets.SCHEMA),
     ]
     compacted = state.compact_revision
     if compacted > 0:

@@ -127,7 +127,7 @@ def keys_at(file: BoltFile, path: Path, prefix: bytes, revision: int) -> dict[by
             kv = KeyValue.FromString(value)
         except DecodeError as error:
             raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error
-        if not kv.key.startswith(prefix):
+        if not kv.key or not kv.key.startswith(prefix):
             continue
         if stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK:
             keys.pop(kv.key, None)

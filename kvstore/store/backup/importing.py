@@ -43,6 +43,7 @@ from kvstore.store.statemachine.tables import (
     stamp_of,
     version_record,
 )
+from kvstore.store.statemachine.wire import pair, tombstone
 from kvstore.store.statemachine.write_txn import Lease
 from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.store import ReadTxn, Store, WriteTxn
@@ -101,7 +102,7 @@ def _import_keys(file: BoltFile, path: Path, store: Store, up_to: int | None) ->
             at = buckets.revision_key_of(stored)
             if at is None:
                 raise SnapshotCorruptError(path, 0, f"invalid revision key {stored.hex()} (hex)")
-            kv = kv_pb2.KeyValue.FromString(value)
+            kv = _decode(at, value)
             stamp = stamp_of(at[:STAMP_BYTES])
             is_put = len(at) == STAMP_BYTES
             record = version_record(kv.create_revision, kv.version, kv.lease) if is_put else b""
@@ -116,6 +117,22 @@ def _import_keys(file: BoltFile, path: Path, store: Store, up_to: int | None) ->
         finally:
             txn.close()
     return newest
+
+
+def _decode(at: bytes, value: bytes) -> kv_pb2.KeyValue:
+    """Decodes a record of `revisions`. Raises ValueError unless it is encoded as etcd does it.
+
+    The sweep and the hashes find fields by their position, and would fail in the running member.
+    """
+    kv, main = kv_pb2.KeyValue.FromString(value), int.from_bytes(at[:8])
+    if len(at) > STAMP_BYTES:
+        is_valid = value.startswith(tombstone(kv.key))
+    else:
+        start = pair(kv.key, b"", create=kv.create_revision, mod=main, version=kv.version, lease=0)
+        is_valid = not value or (value.startswith(start) and 0 < kv.create_revision <= main)
+    if not is_valid or kv.version < 0:
+        raise ValueError(f"revision {main} has an invalid key, version or revision number")
+    return kv
 
 
 def _next_batch(records: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:

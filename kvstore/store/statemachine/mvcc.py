@@ -12,6 +12,7 @@ from typing import NamedTuple
 from kvstore.store.statemachine.limits import STALE_RUN
 from kvstore.store.statemachine.tables import (
     AFTER_ALL_STAMPS,
+    FIRST_KEY,
     KEYS,
     REVISIONS,
     STAMP_BYTES,
@@ -88,7 +89,7 @@ def walk(
     if None), after about `records` version records, or at `stop`.
     """
     found: list[LiveVersion] = []
-    position: bytes | None = start
+    position: bytes | None = FIRST_KEY if start < FIRST_KEY else start
     left = records
     while position is not None:
         position, left = _scan_run(txn, (position, stop), floor, found, (want, left))

@@ -15,6 +15,10 @@ sorts before its extensions.
 *Inverted revision ("stamp").* The 16 bytes of a revision with every bit flipped. The latest version
 of a key therefore sorts first, and one seek to ordered key + inverted main finds the latest version
 at or below a revision.
+
+*Placeholder.* `etcdutl snapshot restore --bump-revision` stores an empty record at the new revision,
+which arrives here in etcd's backups. As in etcd, it is a version of the empty key: it is hashed, and
+swept once another one supersedes it, but no read or watch returns it.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from kvstore.store.storage.store import TableSpec
 __all__ = (
     "ALARMS",
     "AFTER_ALL_STAMPS",
+    "FIRST_KEY",
     "JOURNAL",
     "KEYS",
     "LEASES",
@@ -82,6 +87,8 @@ TOMBSTONE_MARK: Final = b"t"
 STAMP_BYTES: Final = 16
 AFTER_ALL_STAMPS: Final = b"\xff" * (STAMP_BYTES + 1)
 """Appended to an ordered key, this sorts after all versions of the key and before the next key."""
+FIRST_KEY: Final = b"\x00\x01"
+"""Sorts after the empty key in `keys`, and before all others."""
 
 _FLIP: Final = bytes(255 - byte for byte in range(256))
 _REVISION: Final = struct.Struct(">QQ")

@@ -213,6 +213,8 @@ class StateView:
         start = revision_key(max(start_revision, 0), 0)
         stop = revision_key(max(stop_revision, 0), 0)
         for at, stored_kv in self._txn.scan(REVISIONS, start, stop):
+            if not stored_kv:  # a placeholder (see `tables`)
+                continue
             main, sub = int.from_bytes(at[:8]), int.from_bytes(at[8:_REVISION_KEY_BYTES])
             kv = KeyValue.FromString(stored_kv)
             if len(at) == _REVISION_KEY_BYTES:

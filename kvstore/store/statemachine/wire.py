@@ -89,6 +89,8 @@ def tombstone_event(key: bytes, mod: int) -> bytes:
 
 def key_span(kv: bytes) -> tuple[int, int]:
     """Returns the start and end offsets of the key, the first field of a pair or tombstone."""
+    if not kv:  # a placeholder (see `tables`)
+        return 0, 0
     size, at, shift = kv[1] & 0x7F, 2, 7
     while kv[at - 1] > 0x7F:
         size |= (kv[at] & 0x7F) << shift
@@ -108,6 +110,8 @@ def is_first_version(kv: bytes, mod_bytes: int) -> bool:
     length, the offsets of the next two fields are known. If it is shorter, the first of those
     offsets falls inside a varint, whose bytes never equal the expected tag.
     """
+    if not kv:
+        return False
     key_end = kv[1] + 2
     if key_end > _SHORT_KEY_END:
         key_end = key_span(kv)[1]

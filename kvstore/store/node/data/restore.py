@@ -63,6 +63,8 @@ __all__ = (
 
 _BUMP_MAX: Final = 2**62
 """The maximum revision bump, which leaves headroom below the protocol's limit of 2**63."""
+_REVISION_MAX: Final = 2**63 - 2**56
+"""The highest restored revision. The backup may have been bumped before."""
 
 _CHUNK_BYTES: Final = 1 << 20
 _NO_HASH: Final = (
@@ -380,10 +382,15 @@ def _fill(
     store, (index, term), content, rewound_to, omitted = fill(files, backup, check_hash, target)
     if bump:
         bump += omitted
+    revision = StateMachine(store, files.machine_config).revision + bump
+    if revision > _REVISION_MAX:
+        raise RestoreError(
+            f"cannot restore to revision {revision}: the maximum is {_REVISION_MAX}; use a smaller "
+            "--bump-revision"
+        )
     token = config.initial_cluster_token + _state_digest(content, cluster, bump, users)
     members = initial_members(cluster, token)
     _reset_cluster_state(store, members, bump, users=users)
-    revision = StateMachine(store, files.machine_config).revision
     cluster_id = cluster_id_of(members)
     own_id = member_id_of(cluster[config.name], token)
     # This replaces the snapshot from the backup. Create the WAL last, because its existence marks
