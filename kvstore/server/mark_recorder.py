@@ -85,13 +85,12 @@ class MarkRecorder:
         while True:
             started_ms = self.now_ms()
             with suppress(EtcdError):
-                if not self._node.is_learner:
-                    await self._node.linearize()
-                    self.record(started_ms)
-                    latest = self[-1]
-                    if self.now_ms() - previous.complete_ms > MAX_GAP_MS:
-                        await self._fill_gap(previous.revision, latest.revision)
-                    previous = latest
+                await self._node.linearize()
+                self.record(started_ms)
+                latest = self[-1]
+                if self.now_ms() - previous.complete_ms > MAX_GAP_MS:
+                    await self._fill_gap(previous.revision, latest.revision)
+                previous = latest
             await asyncio.sleep(_INTERVAL_S)
 
     async def _fill_gap(self, first: int, last: int) -> None:
