@@ -11,6 +11,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,12 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from kvstore.backups.directory import DirectoryStore
 from kvstore.backups.encoding import compress, decompress
-from kvstore.backups.errors import BackupError, CorruptBackupError, MissingObjectError
+from kvstore.backups.errors import (
+    BackupError,
+    CorruptBackupError,
+    MissingObjectError,
+    UnreadableObjectError,
+)
 from kvstore.backups.manifest import (
     MAX_MANIFEST_BYTES,
     SUFFIX,
@@ -27,7 +33,7 @@ from kvstore.backups.manifest import (
     new_name,
     time_of,
 )
-from kvstore.backups.objects import ObjectStore, as_file, is_url, read_chunks
+from kvstore.backups.objects import MAX_READERS, ObjectStore, as_file, is_url, read_chunks
 from kvstore.store.backup.summary import revision_range
 from kvstore.store.storage.errors import StorageError
 
@@ -43,6 +49,8 @@ def open_destination(
     location: str,
     *,
     s3_endpoint: str = "",
+    s3_sse: str = "",
+    s3_sse_kms_key_id: str = "",
     key_file: str = "",
     key_flag: str = "backup-encryption-key-file",
 ) -> Destination:
@@ -55,7 +63,7 @@ def open_destination(
     if location.startswith("s3://"):
         from kvstore.backups.s3 import S3Store
 
-        objects = S3Store(location, s3_endpoint)
+        objects = S3Store(location, s3_endpoint, s3_sse, s3_sse_kms_key_id)
     elif is_url(location) or location.startswith("s3:") or not location:
         # A URL may contain credentials.
         shown = location.partition(":")[0] + ":..." if {"@", "?"} & set(location) else location
@@ -66,6 +74,11 @@ def open_destination(
         raise BackupError(
             f"an S3 endpoint is set, but the destination {location} is a directory; remove the "
             "endpoint or specify s3://BUCKET/PREFIX"
+        )
+    elif s3_sse or s3_sse_kms_key_id:
+        raise BackupError(
+            f"S3 server-side encryption is set, but the destination {location} is a directory; "
+            "use an encryption key file instead"
         )
     else:
         objects = DirectoryStore(Path(location))
@@ -115,6 +128,9 @@ class Destination:
         cluster_id: int,
         time: float,
         lineage: str = "",
+        interval_s: float = 0.0,
+        first_time: float = 0.0,
+        site: str = "",
         check: Callable[[], None] | None = None,
     ) -> Manifest:
         """Stores an uncompressed snapshot in etcd's format, and verifies it by reading it back.
@@ -139,6 +155,9 @@ class Destination:
                 snapshot_bytes=os.fstat(file.fileno()).st_size,
                 key_id=keys.active_key_id if keys else "",
                 lineage=lineage,
+                interval_s=interval_s,
+                first_time=first_time,
+                site=site,
             )
             original, stored = _Meter(check), _Meter()
             chunks = compress(original.measure(read_chunks(file)))
@@ -162,26 +181,32 @@ class Destination:
     def backups(self, warn: Callable[[str], None] = _LOG.warning) -> list[Manifest]:
         """Lists the complete backups of all clusters, oldest first.
 
-        Calls `warn` for each backup that is omitted because its manifest is corrupt or its data is
-        missing.
+        Calls `warn` for each backup that is omitted because its manifest is corrupt or unreadable,
+        or its data is missing. Raises UnreadableObjectError if all manifests are unreadable.
         """
         files = set(self._objects.names())
+        names = [backup_name_of(file) for file in sorted(files) if file.endswith(SUFFIX)]
+        with ThreadPoolExecutor(MAX_READERS) as readers:
+            results = list(readers.map(self._try_manifest, filter(None, names)))
+        unreadable = [each for each in results if isinstance(each, UnreadableObjectError)]
+        if results and unreadable == results:
+            raise unreadable[0]
         manifests = []
-        for file in sorted(files):
-            if not file.endswith(SUFFIX) or not (name := backup_name_of(file)):
-                continue
-            try:
-                manifest = self.manifest(name)
-            except MissingObjectError:
-                continue  # deleted since the listing
-            except CorruptBackupError as error:
-                warn(f"skipping a backup in {self.location}: {error}")
-                continue
-            if manifest.file_name in files:
-                manifests.append(manifest)
-            else:
-                warn(f"skipping a backup in {self.location}: {manifest.file_name} is missing")
+        for each in results:
+            if isinstance(each, Manifest) and each.file_name in files:
+                manifests.append(each)
+            elif not isinstance(each, MissingObjectError):  # deleted since the listing
+                reason = f"{each.file_name} is missing" if isinstance(each, Manifest) else each
+                warn(f"skipping a backup in {self.location}: {reason}")
         return sorted(manifests, key=lambda each: (each.time, each.revision, each.name))
+
+    def _try_manifest(self, name: str) -> Manifest | BackupError:
+        """Returns the errors that concern one backup. An outage must not make an older backup
+        look like the latest, so other errors are raised."""
+        try:
+            return self.manifest(name)
+        except (CorruptBackupError, MissingObjectError, UnreadableObjectError) as error:
+            return error
 
     def manifest(self, name: str) -> Manifest:
         """Reads one backup's manifest. Raises MissingObjectError if there is no such backup."""

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.backups.errors import BackupError, MissingObjectError
+from kvstore.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
 from kvstore.backups.objects import read_chunks
 
 __all__ = ("DirectoryStore",)
@@ -56,7 +56,7 @@ class DirectoryStore:
             _sync(self._path)
 
     def get(self, name: str) -> Generator[bytes, None, None]:
-        with self._errors(f"read {name} from"):
+        with self._errors(f"read {name} from", UnreadableObjectError):
             try:
                 file = (self._path / name).open("rb")
             except FileNotFoundError:
@@ -84,12 +84,12 @@ class DirectoryStore:
         return []
 
     @contextmanager
-    def _errors(self, action: str) -> Iterator[None]:
+    def _errors(self, action: str, kind: type[BackupError] = BackupError) -> Iterator[None]:
         try:
             yield
         except OSError as error:
             remedy = _REMEDIES.get(error.errno or 0, "check the path and its permissions")
-            raise BackupError(
+            raise kind(
                 f"cannot {action} {self._path}: {error.strerror or error}; {remedy}"
             ) from error
 

@@ -1,6 +1,6 @@
 """The errors of backup destinations. Their messages are addressed to the operator."""
 
-__all__ = ("BackupError", "CorruptBackupError", "MissingObjectError")
+__all__ = ("BackupError", "CorruptBackupError", "MissingObjectError", "UnreadableObjectError")
 
 
 class BackupError(Exception):
@@ -13,3 +13,7 @@ class CorruptBackupError(BackupError):
 
 class MissingObjectError(BackupError):
     """A file does not exist in the destination."""
+
+
+class UnreadableObjectError(BackupError):
+    """The destination responds, but one file cannot be read, as when another user owns it."""

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import hashlib
 import json
+import logging
 import os
 import secrets
 import socket
@@ -32,6 +33,8 @@ from kvstore.store.node.results import ReadResult
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
 
 __all__ = ("LINEAGE_KEY", "BackupJobs", "BackupSettings", "JobError")
+
+_LOG = logging.getLogger(__name__)
 
 LINEAGE_KEY: Final = b"/kvstore/backups/lineage"
 """Holds a random value that identifies this cluster's data. The cluster ID does not, because a
@@ -58,6 +61,8 @@ class BackupSettings:
     timeout_s: float
     encryption_key_file: str = ""
     s3_endpoint: str = ""
+    s3_sse: str = ""
+    s3_sse_kms_key_id: str = ""
 
 
 class BackupJobs:
@@ -79,11 +84,15 @@ class BackupJobs:
     async def save(self) -> tuple[str, int]:
         """Stores and verifies a backup. Returns its name and revision."""
         lineage = await self._ensure_lineage()
+        members = self._node.machine.members.values()
         saved = await self._run(
             "save",
             self._settings.timeout_s,
             self._send,
             lineage=lineage,
+            peer_urls=sorted(
+                url for each in members if not each.is_learner for url in each.peer_urls
+            ),
             scratch_dir=str(self._node.config.data_dir),
             reserved_bytes=ENOUGH_FREE_DISK_BYTES,
         )
@@ -173,6 +182,8 @@ class BackupJobs:
                 receiving.cancel()
                 writer.transport.abort()
                 await asyncio.gather(sending, receiving, return_exceptions=True)
+        for warning in response.get("warnings", ()):
+            _LOG.warning("%s", warning)
         if "error" in response:
             raise JobError(response["error"])
         return response["result"]

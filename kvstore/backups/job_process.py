@@ -2,6 +2,9 @@
 
 Its standard input is a socket. It reads a request as a line of JSON, followed by the snapshot for
 `save`, and writes the response as a line of JSON. It cancels the job when the socket closes.
+
+After an upgrade in place, a member of the previous version runs this module until it is restarted,
+so newer fields of a request are optional.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from kvstore.backups.destination import Destination, open_destination
-from kvstore.backups.errors import BackupError
+from kvstore.backups.errors import BackupError, UnreadableObjectError
+from kvstore.backups.manifest import Manifest
 from kvstore.backups.objects import CHUNK_BYTES
 from kvstore.backups.retention import expired
 
@@ -35,8 +39,11 @@ _INCOMPLETE_AGE_S: Final = 24 * 3600.0
 """The minimum age of an incomplete backup that is removed. It allows for clock skew."""
 _SYNC_BYTES: Final = 4 << 20
 """The temporary file is synced in small steps, so that the log never waits behind a large flush."""
+_MAX_WARNINGS: Final = 10
 
 _canceled: Final = threading.Event()
+_warnings: Final[list[str]] = []
+"""Returned with the response, for the member's log."""
 
 
 def run_job(request: dict[str, Any], source: BufferedReader) -> object:
@@ -45,6 +52,8 @@ def run_job(request: dict[str, Any], source: BufferedReader) -> object:
     destination = open_destination(
         settings["destination"],
         s3_endpoint=settings["s3_endpoint"],
+        s3_sse=settings.get("s3_sse", ""),
+        s3_sse_kms_key_id=settings.get("s3_sse_kms_key_id", ""),
         key_file=settings["encryption_key_file"],
     )
     operation = {"find_last": _find_last, "save": _save, "prune": _prune}[request["operation"]]
@@ -53,15 +62,31 @@ def run_job(request: dict[str, Any], source: BufferedReader) -> object:
 
 def _find_last(destination: Destination, request: dict[str, Any], _: BufferedReader) -> object:
     now = time.time()
-    own = [
-        each
-        for each in destination.backups()
-        if (each.cluster_id, each.lineage) == (request["cluster_id"], request["lineage"])
-        and each.time <= now  # A wrong clock must not postpone the next backup.
-    ]
+    # A wrong clock must not postpone the next backup.
+    own = [each for each in _own_backups(destination, request) if each.time <= now]
     if not own:
         return None
     return {"name": own[-1].name, "revision": own[-1].revision, "age_s": now - own[-1].time}
+
+
+def _own_backups(destination: Destination, request: dict[str, Any]) -> list[Manifest]:
+    """Lists this cluster's backups. `_prune` reports the ones that cannot be read."""
+    try:
+        backups = destination.backups(lambda _warning: None)
+    except UnreadableObjectError:
+        return []
+    own = request["cluster_id"], request["lineage"]
+    return [each for each in backups if (each.cluster_id, each.lineage) == own]
+
+
+def _site(peer_urls: list[str]) -> str:
+    """Identifies the URLs within this host's network stack. Host names are not unique enough."""
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()
+        network = Path("/proc/self/ns/net").readlink()
+    except OSError:
+        return ""
+    return hashlib.sha256(f"{boot_id} {network} {peer_urls}".encode()).hexdigest()[:16]
 
 
 def _save(destination: Destination, request: dict[str, Any], source: BufferedReader) -> object:
@@ -73,14 +98,22 @@ def _save(destination: Destination, request: dict[str, Any], source: BufferedRea
         # The file has no name, so it disappears even if this process is killed.
         with tempfile.TemporaryFile(dir=directory) as file:
             _receive(source, size_bytes, file, directory, request["reserved_bytes"])
-            # Partial files may be what fills the destination. `_prune` reports a failure.
-            with suppress(BackupError):
+            # Neither step may prevent the backup. `_prune` repeats both, and reports a failure.
+            with suppress(BackupError):  # Partial files may be what fills the destination.
                 _remove_incomplete(destination, request, taken_at)
+            times = [taken_at]
+            with suppress(BackupError):
+                times += (
+                    each.first_time or each.time for each in _own_backups(destination, request)
+                )
             manifest = destination.store(
                 Path(f"/proc/self/fd/{file.fileno()}"),
                 cluster_id=request["cluster_id"],
                 time=taken_at,
                 lineage=request["lineage"],
+                interval_s=request["settings"].get("interval_s", 0.0),
+                first_time=min(times),
+                site=_site(request.get("peer_urls", [])),
                 check=_raise_if_canceled,
             )
     except OSError as error:
@@ -118,14 +151,20 @@ def _receive(
 def _prune(destination: Destination, request: dict[str, Any], _: BufferedReader) -> object:
     settings, verified = request["settings"], destination.manifest(request["verified"])
     backups = expired(
-        destination.backups(),
+        destination.backups(_warnings.append),
         verified,
         count=settings["retain_count"],
         age_s=settings["retain_age_s"],
     )
+    errors = []
     for each in backups:
         _raise_if_canceled()  # an operator may have stopped the member to keep its backups
-        destination.delete(each)
+        try:
+            destination.delete(each)
+        except BackupError as error:  # One protected backup must not keep all older ones.
+            errors.append(error)
+    if errors:
+        raise errors[0]
     _remove_incomplete(destination, request, verified.time)
     return [each.name for each in backups]
 
@@ -170,6 +209,7 @@ def _main() -> None:
         response = {"error": str(error)}
     except Exception as error:  # A traceback would corrupt the member's JSON log.
         response = {"error": f"unexpected error, please report it: {error!r}"}
+    response["warnings"] = _warnings[:_MAX_WARNINGS]
     channel.sendall(json.dumps(response).encode() + b"\n")
 
 

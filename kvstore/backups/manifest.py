@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from kvstore.backups.errors import BackupError, CorruptBackupError
+from kvstore.backups.errors import CorruptBackupError, UnreadableObjectError
 
 __all__ = ("MAX_MANIFEST_BYTES", "SUFFIX", "Manifest", "backup_name_of", "new_name", "time_of")
 
@@ -43,6 +43,13 @@ class Manifest:
     """The ID of the encryption key; empty if the backup is not encrypted."""
     lineage: str = ""
     """A random ID of the cluster's data, which survives a restore; empty if it is unknown."""
+    interval_s: float = 0.0
+    """The time until the next backup was due. This and the following fields are unset in manual
+    backups and in those of earlier versions. `selection` uses them to recognize clones."""
+    first_time: float = 0.0
+    """The time of the cluster's first backup in the destination, which may have expired."""
+    site: str = ""
+    """A hash of the host and the cluster's peer URLs. Two clusters cannot share it at one time."""
 
     @property
     def file_name(self) -> str:
@@ -65,7 +72,7 @@ class Manifest:
         try:
             fields = json.loads(data)
             if _number(fields["format"]) != _FORMAT:
-                raise BackupError(
+                raise UnreadableObjectError(
                     f"manifest {name}{SUFFIX} has unknown format {fields['format']}; use a newer "
                     "version of kvstore"
                 )
@@ -82,6 +89,9 @@ class Manifest:
                 snapshot_bytes=_number(fields["snapshot_bytes"]),
                 key_id=_hex(fields["key_id"], "{0,16}"),
                 lineage=_word(fields["lineage"]),
+                interval_s=_time(fields.get("interval_s", 0.0)),
+                first_time=_time(fields.get("first_time", 0.0)),
+                site=_word(fields.get("site", "")),
             )
         except (KeyError, RecursionError, TypeError, ValueError) as error:
             reason = f"field {error} is missing" if isinstance(error, KeyError) else error

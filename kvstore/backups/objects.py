@@ -7,9 +7,11 @@ import re
 from collections.abc import Generator, Iterable
 from typing import Any, BinaryIO, Final, Protocol
 
-__all__ = ("CHUNK_BYTES", "ObjectStore", "as_file", "is_url", "read_chunks")
+__all__ = ("CHUNK_BYTES", "MAX_READERS", "ObjectStore", "as_file", "is_url", "read_chunks")
 
 CHUNK_BYTES: Final = 1 << 20
+MAX_READERS: Final = 16
+"""The number of threads that may call `get` at a time."""
 
 
 class ObjectStore(Protocol):
@@ -19,7 +21,7 @@ class ObjectStore(Protocol):
         """Writes an object durably. It becomes visible only when it is complete."""
 
     def get(self, name: str) -> Generator[bytes, None, None]:
-        """Yields an object's content. Raises MissingObjectError."""
+        """Yields an object's content. Raises MissingObjectError or UnreadableObjectError."""
 
     def names(self) -> list[str]:
         """Lists the complete objects."""

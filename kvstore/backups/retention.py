@@ -28,7 +28,11 @@ def expired(
         and _order(each) < _order(verified)
     ]
     beyond_count = sorted(predecessors, key=_order, reverse=True)[max(count - 1, 0) :]
-    return [each for each in beyond_count if not age_s or verified.time - each.time > age_s]
+    now = verified.time
+    if predecessors and verified.interval_s:
+        # One backup from a clock that is far ahead must not expire all the others.
+        now = min(now, max(predecessors, key=_order).time + 2 * verified.interval_s)
+    return [each for each in beyond_count if not age_s or now - each.time > age_s]
 
 
 def _order(backup: Manifest) -> tuple[int, float, str]:

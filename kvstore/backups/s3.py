@@ -6,6 +6,7 @@ import base64
 import hashlib
 import os
 import re
+import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property
@@ -13,13 +14,14 @@ from itertools import chain
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from kvstore.backups.errors import BackupError, MissingObjectError
-from kvstore.backups.objects import CHUNK_BYTES
+from kvstore.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
+from kvstore.backups.objects import MAX_READERS
 
 try:
     import botocore.session
     from botocore.config import Config
     from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError, SSLError
+    from botocore.parsers import ResponseParserError
     from urllib3.exceptions import HTTPError
 except ImportError:
     raise BackupError(
@@ -33,6 +35,12 @@ _PART_BYTES: Final = 8 << 20
 _CONNECT_TIMEOUT_S: Final = 5
 _READ_TIMEOUT_S: Final = 30
 _ATTEMPTS: Final = 3
+_BACKOFF_S: Final = 0.5
+_READ_BYTES: Final = 64 << 10
+"""A download that is interrupted loses at most this much."""
+_SSE_ALGORITHMS: Final = ("AES256", "aws:kms", "aws:kms:dsse")
+_TRANSFER_ERRORS: Final = (BotoCoreError, HTTPError, OSError)
+_OUTAGES: Final = (429, 502, 503, 504)
 _CREDENTIALS: Final = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 _REMEDIES: Final = {
     "NoSuchBucket": "create the bucket or correct its name",
@@ -45,7 +53,7 @@ _REMEDIES: Final = {
 class S3Store:
     """An `ObjectStore`. Credentials and the region come from the standard AWS sources."""
 
-    def __init__(self, url: str, endpoint: str = "") -> None:
+    def __init__(self, url: str, endpoint: str = "", sse: str = "", kms_key_id: str = "") -> None:
         self._url = url
         self._endpoint = endpoint
         self._bucket, _, prefix = url.removeprefix("s3://").partition("/")
@@ -61,6 +69,18 @@ class S3Store:
                 "invalid S3 endpoint; specify http://HOST:PORT or https://HOST:PORT, without "
                 "credentials"
             )
+        if sse and sse not in _SSE_ALGORITHMS:
+            raise BackupError(
+                f"invalid S3 server-side encryption {sse!r}; specify one of "
+                + ", ".join(_SSE_ALGORITHMS)
+            )
+        if kms_key_id and not sse.startswith("aws:kms"):
+            raise BackupError(
+                "a KMS key ID is set, but S3 server-side encryption does not use KMS; set it to "
+                "aws:kms, or remove the key ID"
+            )
+        headers = {"ServerSideEncryption": sse, "SSEKMSKeyId": kms_key_id}
+        self._sse = {name: value for name, value in headers.items() if value}
 
     @cached_property
     def _client(self) -> Any:
@@ -68,6 +88,7 @@ class S3Store:
         config = Config(
             connect_timeout=_CONNECT_TIMEOUT_S,
             read_timeout=_READ_TIMEOUT_S,
+            max_pool_connections=MAX_READERS,
             retries={"mode": "standard", "total_max_attempts": _ATTEMPTS},
             # Many S3-compatible servers lack the newer checksums, but all accept Content-MD5.
             request_checksum_calculation="when_required",
@@ -84,29 +105,48 @@ class S3Store:
         first = next(parts)
         with self._errors(f"write {name} to"):
             if len(first) < _PART_BYTES:
-                self._client.put_object(**self._key(name), **_body(first))
+                self._client.put_object(**self._key(name), **self._sse, **_body(first))
                 return
             upload = self._key(name)
-            upload["UploadId"] = self._client.create_multipart_upload(**upload)["UploadId"]
+            created = self._client.create_multipart_upload(**upload, **self._sse)
+            upload["UploadId"] = created["UploadId"]
             try:
                 uploaded = []
                 for number, part in enumerate(filter(None, chain([first], parts)), 1):
                     response = self._client.upload_part(**upload, PartNumber=number, **_body(part))
                     uploaded.append({"PartNumber": number, "ETag": response["ETag"]})
-                self._client.complete_multipart_upload(
-                    **upload, MultipartUpload={"Parts": uploaded}
-                )
+                self._complete(name, upload, uploaded)
             except BaseException:
                 with suppress(BotoCoreError, ClientError):
                     self._client.abort_multipart_upload(**upload)
                 raise
 
+    def _complete(self, name: str, upload: dict[str, str], parts: list[dict[str, Any]]) -> None:
+        try:
+            self._client.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        except ClientError:
+            # If the response was lost, the retry finds no upload, although the object exists.
+            if name not in self.names():
+                raise
+
     def get(self, name: str) -> Generator[bytes, None, None]:
-        with (
-            self._errors(f"read {name} from"),
-            closing(self._client.get_object(**self._key(name))["Body"]) as body,
-        ):
-            yield from body.iter_chunks(CHUNK_BYTES)
+        """Resumes an interrupted download, because botocore retries only until the body starts."""
+        position = failures = 0
+        with self._errors(f"read {name} from", UnreadableObjectError):
+            while True:
+                rest = {"Range": f"bytes={position}-"} if position else {}
+                response = self._client.get_object(**self._key(name), **rest)
+                try:
+                    with closing(response["Body"]) as body:
+                        for chunk in body.iter_chunks(_READ_BYTES):
+                            position, failures = position + len(chunk), 0
+                            yield chunk
+                    return
+                except _TRANSFER_ERRORS:
+                    failures += 1
+                    if failures >= _ATTEMPTS:
+                        raise
+                time.sleep(_BACKOFF_S * (failures - 1))
 
     def names(self) -> list[str]:
         return [name for name, _ in self._list("list_objects_v2", "Contents")]
@@ -147,7 +187,8 @@ class S3Store:
             ]
 
     @contextmanager
-    def _errors(self, action: str) -> Iterator[None]:
+    def _errors(self, action: str, kind: type[BackupError] = BackupError) -> Iterator[None]:
+        """Converts errors. `kind` is for the server's rejections, unless it is overloaded."""
         failed = f"cannot {action} {self._url}"
         try:
             yield
@@ -158,14 +199,17 @@ class S3Store:
             if code in ("NoSuchKey", "NoSuchUpload"):
                 raise MissingObjectError(reason) from None
             remedy = _REMEDIES.get(code, "check the S3 endpoint, the region and the server's log")
-            raise BackupError(f"{reason}; {remedy}") from None
+            if code == "AccessDenied" and action.startswith("write"):
+                remedy += ", which may require --backup-s3-sse (--s3-sse for `snapshot save`)"
+            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            raise (BackupError if status in _OUTAGES else kind)(f"{reason}; {remedy}") from None
         except NoCredentialsError:
             raise BackupError(f"{failed}: no credentials found; {_CREDENTIALS}") from None
         except SSLError as error:
             raise BackupError(
                 f"{failed}: {error}; check the S3 endpoint, or set AWS_CA_BUNDLE for a private CA"
             ) from None
-        except (BotoCoreError, HTTPError, OSError, ValueError) as error:
+        except (*_TRANSFER_ERRORS, ResponseParserError, ValueError) as error:
             raise BackupError(
                 f"{failed}: {error}; check the S3 endpoint and the AWS settings"
             ) from None

@@ -6,7 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
@@ -22,6 +22,7 @@ from kvstore.cli.exits import IO, CliError, bad_args
 
 if TYPE_CHECKING:
     from kvstore.backups.destination import Destination
+    from kvstore.client import Client
 
 __all__ = (
     "BackupSource",
@@ -58,6 +59,15 @@ _OPTIONS = {
         metavar="URL",
         help="URL of an S3-compatible server.  [default: $AWS_ENDPOINT_URL, or Amazon S3]",
     ),
+    "s3_sse": click.option(
+        "--s3-sse",
+        default="",
+        metavar="ALGORITHM",
+        help="Server-side encryption to request from S3: AES256, aws:kms or aws:kms:dsse.",
+    ),
+    "s3_sse_kms_key_id": click.option(
+        "--s3-sse-kms-key-id", default="", metavar="ID", help="KMS key for --s3-sse=aws:kms."
+    ),
     "encryption_key_file": click.option(
         f"--{_KEY_FLAG}", default="", metavar="FILE", help="File with the backup encryption keys."
     ),
@@ -76,8 +86,9 @@ def backup_options(*names: str) -> Callable[[_Command], _Command]:
 
 
 def source_options(command: _Command) -> _Command:
-    """Adds all options of `BackupSource` to a command."""
-    return backup_options(*_OPTIONS)(command)
+    """Adds the options that select and read a backup to a command."""
+    names = ("latest", "cluster_id", "lineage", "s3_endpoint", "encryption_key_file")
+    return backup_options(*names)(command)
 
 
 @contextmanager
@@ -107,11 +118,19 @@ class BackupSource:
     lineage: str = ""
     s3_endpoint: str = ""
     encryption_key_file: str = ""
+    s3_sse: str = ""
+    s3_sse_kms_key_id: str = ""
+    client: Client | None = None
+    """The cluster that the command changes, whose own backups take precedence."""
 
     @classmethod
     def of(cls, location: str, options: Mapping[str, Any]) -> BackupSource:
         names = {field.name for field in fields(cls)} & options.keys()
         return cls(location, **{name: options[name] for name in names})
+
+    def preferring(self, client: Client) -> BackupSource:
+        """Returns a source that selects the backups of the client's cluster, if there are any."""
+        return replace(self, client=client)
 
     @property
     def is_destination(self) -> bool:
@@ -136,6 +155,8 @@ class BackupSource:
             return open_destination(
                 location,
                 s3_endpoint=self.s3_endpoint,
+                s3_sse=self.s3_sse,
+                s3_sse_kms_key_id=self.s3_sse_kms_key_id,
                 key_file=self.encryption_key_file,
                 key_flag=_KEY_FLAG,
             )
@@ -143,8 +164,16 @@ class BackupSource:
     def backups(self) -> list[Manifest]:
         """Returns the selected cluster's backups in the destination, oldest first."""
         with backup_errors():
-            backups = self.destination().backups(warn)
-            return of_one_cluster(backups, self.cluster_id, self.location, self.lineage)
+            return of_one_cluster(*self._selection())
+
+    def _selection(self) -> tuple[list[Manifest], int | None, str, str]:
+        """Lists the destination, and returns the arguments for the functions of `selection`."""
+        backups, cluster_id = self.destination().backups(warn), self.cluster_id
+        if cluster_id is None and self.client is not None:
+            own_id = self.client.member_list(linearizable=False).header.cluster_id
+            if any(each.matches(own_id, self.lineage) for each in backups):
+                cluster_id = own_id
+        return backups, cluster_id, self.location, self.lineage
 
     @contextmanager
     def open(self, manifest: Manifest | None = None) -> Iterator[Path | BinaryIO]:
@@ -176,8 +205,7 @@ class BackupSource:
                     f"{self.location} is not a backup; add --latest, or append /NAME with a name "
                     "from `kvstore snapshot list`"
                 )
-            backups = self.destination().backups(warn)
-            return latest_of(backups, self.cluster_id, self.location, self.lineage)
+            return latest_of(*self._selection())
         if self.latest or self.cluster_id is not None or self.lineage:
             raise bad_args(
                 "--latest, --cluster-id and --lineage require a destination, but "

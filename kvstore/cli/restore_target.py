@@ -92,6 +92,7 @@ def read_backup(
 def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     """Returns the backups to try. The oldest one after the target has the least compaction."""
     if not target.revision:
+        backups = sorted(backups, key=lambda each: each.time)  # misdated ones last
         earlier = [each for each in backups if each.time * 1000 < target.time_ms]
         return [*backups[len(earlier) :][:_LATER_BACKUPS], *earlier[-1:]]
     revision = target.revision

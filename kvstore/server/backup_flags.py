@@ -58,4 +58,19 @@ BACKUP_FLAGS: tuple[Flag, ...] = (
         "the standard AWS variables and files.",
         is_extension=True,
     ),
+    implemented(
+        "backup-s3-sse",
+        FlagType.TEXT,
+        "",
+        "Server-side encryption to request from S3: AES256, aws:kms or aws:kms:dsse (default: "
+        "the bucket's setting).",
+        is_extension=True,
+    ),
+    implemented(
+        "backup-s3-sse-kms-key-id",
+        FlagType.TEXT,
+        "",
+        "ID or ARN of the KMS key for --backup-s3-sse=aws:kms.",
+        is_extension=True,
+    ),
 )

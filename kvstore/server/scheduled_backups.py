@@ -33,6 +33,8 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
         settings.seconds("backup-timeout"),
         settings.text("backup-encryption-key-file"),
         settings.text("backup-s3-endpoint"),
+        settings.text("backup-s3-sse"),
+        settings.text("backup-s3-sse-kms-key-id"),
     )
     for name, value, minimum, unit in (
         ("backup-interval", backups.interval_s, 1, "s"),
@@ -65,6 +67,8 @@ def _check_destination(settings: Settings) -> None:
         open_destination(
             location,
             s3_endpoint=settings.text("backup-s3-endpoint"),
+            s3_sse=settings.text("backup-s3-sse"),
+            s3_sse_kms_key_id=settings.text("backup-s3-sse-kms-key-id"),
             key_file=settings.text("backup-encryption-key-file"),
         )
     except BackupError as error:

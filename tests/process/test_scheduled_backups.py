@@ -17,8 +17,11 @@ import pytest
 
 from kvstore.backups.destination import open_destination
 from kvstore.backups.manifest import Manifest, new_name
+from kvstore.client import Client
+from kvstore.store.backup.time_marks import format_time
 from tests.support import commits
 from tests.support.command import kvstore
+from tests.support.joining import add_learner
 from tests.support.servers import Server, free_ports, make_cluster
 from tests.support.time_limits import until, within_s
 
@@ -112,6 +115,67 @@ def test_recreated_cluster_keeps_the_old_backups_and_foreign_files(tmp_path):
     assert after[: len(old)] == old
     assert after[-1].cluster_id == old[0].cluster_id
     assert (target / "notes.json").exists()
+
+
+def restore_latest(target: Path, server: Server) -> None:
+    kvstore(
+        *("snapshot", "restore", str(target), "--latest", "--bump-revision=1000"),
+        *("--mark-compacted", f"--name={server.name}", f"--data-dir={server.data_dir}"),
+        f"--initial-cluster={server.cluster}",
+        f"--initial-advertise-peer-urls={server.peer_url}",
+    )
+
+
+@pytest.mark.slow
+def test_rehearsal_is_not_taken_for_production_but_a_recovery_is(tmp_path):
+    target = tmp_path / "backups"
+    latest = ("snapshot", "status", str(target), "--latest")
+    rehearsal = make_cluster(tmp_path / "clone", extra=flags(target, "--backup-retain-count=1"))
+    with make_cluster(tmp_path) as cluster:
+        (server,), (clone,) = cluster.servers, rehearsal.servers
+        kvstore(f"--endpoints={server.endpoint}", "put", "app/a", "production")
+        server.stop()
+        server.extra = flags(target, interval_s=3600)
+        server.start()
+        until(lambda: SAVED in server.log(), "the first backup")
+        (original,) = backups(target)
+        restore_latest(target, clone)
+        with rehearsal:
+            kvstore(f"--endpoints={clone.endpoint}", "put", "app/a", "rehearsal")
+            wait_for_more([clone], 4)
+        first, *cloned = backups(target)
+        assert first == original and cloned[0].first_time < cloned[0].time
+        assert f"may be a clone of {original.cluster_id:x}" in kvstore(*latest, code=1)
+        kvstore(f"--endpoints={server.endpoint}", "del", "app/a")
+        undo = ("snapshot", "restore-prefix", str(target), "--latest", "--prefix=app/")
+        kvstore(f"--endpoints={server.endpoint}", *undo)
+        assert "production" in kvstore(f"--endpoints={server.endpoint}", "get", "app/a")
+
+        for each in cloned:
+            open_destination(str(target)).delete(each)
+        server.kill()
+        shutil.rmtree(server.data_dir)
+        restore_latest(target, server)
+        server.start()
+        until(lambda: server.log().count(SAVED) == 2, "the successor's backup")
+        assert kvstore(*latest) == kvstore(
+            "snapshot", "status", f"{target}/{backups(target)[-1].name}"
+        )
+
+
+@pytest.mark.slow
+def test_backup_of_a_learner_can_be_restored_to_a_time(tmp_path):
+    with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
+        learner = add_learner(cluster, *flags(tmp_path / "backups", interval_s=12))
+        until(lambda: SAVED in learner.log(), "the first backup")
+        revision = client.put("color", "green").header.revision
+        time.sleep(4)  # A restore may omit the changes of the last three seconds.
+        target = format_time(int(time.time() * 1000))
+        time.sleep(0.01)
+        client.delete("color")
+        wait_for_more([learner], 1)
+    restore = ("snapshot", "restore", f"{tmp_path}/backups", f"--data-dir={tmp_path}/restored")
+    assert f"Restored revision {revision} " in kvstore(*restore, f"--to-time={target}")
 
 
 @pytest.mark.slow

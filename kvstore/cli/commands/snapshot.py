@@ -56,7 +56,7 @@ snapshot.add_command(restore_prefix)
         "kvstore snapshot save s3://backups/prod --encryption-key-file=backup.keys",
     ),
 )
-@backup_options("s3_endpoint", "encryption_key_file")
+@backup_options("s3_endpoint", "s3_sse", "s3_sse_kms_key_id", "encryption_key_file")
 @click.argument("args", nargs=-1, metavar="FILE|DESTINATION", type=click.UNPROCESSED)
 @click.pass_obj
 def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
@@ -79,7 +79,7 @@ def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
         return
     if any(options.values()):
         raise bad_args(
-            f"--s3-endpoint and --encryption-key-file require a destination, but {file} is a "
+            f"the --s3-* options and --encryption-key-file require a destination, but {file} is a "
             "file; specify DIRECTORY/ or s3://BUCKET/PREFIX"
         )
     to_stdout = file == "-" or _is_stdout(file)

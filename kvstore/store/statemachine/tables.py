@@ -16,9 +16,9 @@ sorts before its extensions.
 of a key therefore sorts first, and one seek to ordered key + inverted main finds the latest version
 at or below a revision.
 
-*Placeholder.* `etcdutl snapshot restore --bump-revision` stores an empty record at the new revision,
-which arrives here in etcd's backups. As in etcd, it is a version of the empty key: it is hashed, and
-swept once another one supersedes it, but no read or watch returns it.
+*Placeholder.* `etcdutl snapshot restore --bump-revision` stores an empty record at the new
+revision, which arrives here in etcd's backups. As in etcd, it is a version of the empty key: it is
+hashed, and swept once another one supersedes it, but no read or watch returns it.
 """
 
 from __future__ import annotations

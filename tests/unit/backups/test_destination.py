@@ -7,6 +7,8 @@ import errno
 import io
 import json
 import os
+import threading
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +20,8 @@ from kvstore.backups.encryption import Keyring
 from kvstore.backups.errors import BackupError, CorruptBackupError
 from kvstore.backups.job_process import run_job
 from kvstore.backups.manifest import Manifest, new_name
-from kvstore.backups.selection import of_one_cluster
+from kvstore.backups.selection import latest_of, of_one_cluster
+from tests.support.time_limits import within_s
 from tests.unit.backups.kit import NOON, write_keys, write_snapshot
 
 SEGMENT = (64 << 10) + 16
@@ -103,6 +106,42 @@ def test_only_complete_backups_are_listed(snapshot: Path, directory: Path) -> No
     warnings: list[str] = []
     assert destination.backups(warnings.append) == [good]
     assert len(warnings) == 2 and no_data.name in warnings[0] and invalid.name in warnings[1]
+
+
+def test_unreadable_and_protected_backups_do_not_stop_retention(snapshot, directory) -> None:
+    destination = open_destination(str(directory))
+    _, unreadable, newer_format, protected, verified = (
+        destination.store(snapshot, cluster_id=1, time=NOON + n, lineage="a") for n in range(5)
+    )
+    for name in (f"{unreadable.name}.json", protected.file_name):
+        (directory / name).unlink()
+        (directory / name).mkdir()  # Permissions would not stop root.
+    (directory / f"{newer_format.name}.json").write_text('{"format": 2}')
+    warnings: list[str] = []
+    assert destination.backups(warnings.append)[1:] == [protected, verified]
+    assert unreadable.name in warnings[0] and newer_format.name in warnings[1]
+    settings = {"destination": str(directory), "s3_endpoint": "", "encryption_key_file": ""}
+    settings |= {"retain_count": 1, "retain_age_s": 0, "timeout_s": 1}
+    request = {"operation": "prune", "settings": settings, "cluster_id": 1}
+    with pytest.raises(BackupError, match=f"cannot delete {protected.file_name}"):
+        run_job(request | {"verified": verified.name}, io.BufferedReader(io.BytesIO()))
+    assert destination.backups() == [verified]
+    destination.delete(verified)
+    request |= {"operation": "find_last", "lineage": "a"}
+    assert run_job(request, io.BufferedReader(io.BytesIO())) is None
+
+
+def test_manifests_are_read_concurrently(snapshot: Path, directory: Path) -> None:
+    all_reading = threading.Barrier(4, timeout=within_s(3))
+
+    class Waiting(DirectoryStore):
+        def get(self, name):
+            all_reading.wait()
+            return super().get(name)
+
+    destination = open_destination(str(directory))
+    stored = [destination.store(snapshot, cluster_id=1, time=NOON + n) for n in range(4)]
+    assert Destination("d", Waiting(directory)).backups() == stored
 
 
 def test_only_old_remains_of_the_own_cluster_are_removed(snapshot: Path, directory: Path) -> None:
@@ -257,3 +296,42 @@ def test_selection_never_guesses(backups, cluster_id, lineage, expected) -> None
     else:
         selected = of_one_cluster(history(backups), cluster_id, "d", lineage)
         assert "".join(each.name for each in selected) == expected
+
+
+def hourly(cluster_id: int, hours: float, **fields: object) -> Manifest:
+    """Returns a scheduled backup. Each cluster has its own site and a bumped revision."""
+    revision = 1000 * cluster_id + int(hours)
+    backup = Manifest(f"{cluster_id}@{hours}", cluster_id, hours * 3600, revision, 0, 0, "", 0)
+    defaults = {"lineage": "a", "interval_s": 3600, "site": str(cluster_id)}
+    return replace(backup, **defaults | fields)
+
+
+@pytest.mark.parametrize(
+    ("backups", "is_successor"),
+    [
+        ([hourly(1, 1), hourly(2, 1.1)], False),
+        ([hourly(1, 1), hourly(2, 2.9)], False),  # the source's backup may only be late
+        ([hourly(1, 1), hourly(2, 1.1), hourly(2, 3.1)], True),
+        ([hourly(1, 1), hourly(2, 1.1, site="1")], True),
+        ([hourly(1, 1, site=""), hourly(2, 1.1, site="")], False),
+        ([hourly(1, 1), hourly(2, 1.1, interval_s=3), hourly(2, 1.2, interval_s=3)], False),
+        ([hourly(1, 1, interval_s=0, site=""), hourly(2, 1.1)], False),  # an earlier version
+        ([hourly(1, 1), hourly(2, 1.1), hourly(1, 2), hourly(2, 9)], False),
+        ([hourly(1, 2, first_time=1), hourly(2, 99, first_time=3960)], False),  # after retention
+    ],
+)
+def test_a_clone_is_not_a_successor(backups, is_successor) -> None:
+    if is_successor:
+        assert latest_of(backups, None, "d") == backups[-1]
+    else:
+        with pytest.raises(BackupError, match="2 may be a clone of 1; specify one of"):
+            latest_of(backups, None, "d")
+    assert latest_of(backups, 1, "d").cluster_id == 1
+
+
+def test_a_backup_from_the_future_is_the_latest_only_until_the_next_one() -> None:
+    first, future, third = hourly(1, 1), hourly(1, 2, time=time.time() + 86400), hourly(1, 3)
+    assert latest_of([first, future], None, "d") == future
+    assert latest_of([first, third, future], None, "d") == third
+    assert future in of_one_cluster([first, third, future], None, "d")
+    assert latest_of([first, third, hourly(2, 9), future], None, "d").cluster_id == 2

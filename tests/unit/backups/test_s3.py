@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +14,9 @@ from kvstore.backups.errors import BackupError, CorruptBackupError, MissingObjec
 from kvstore.backups.manifest import new_name
 from tests.support.command import kvstore
 from tests.support.s3 import AWS_ENVIRONMENT, S3Server, s3_server
-from tests.support.servers import free_ports
+from tests.support.s3_proxy import Cut, s3_proxy
+from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.unit.backups.kit import NOON, write_keys, write_snapshot
 
 pytestmark = pytest.mark.slow
@@ -118,6 +121,77 @@ def test_wrong_settings_are_explained(server, monkeypatch) -> None:
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     with pytest.raises(BackupError, match="no credentials found"):
         opened(server, "x").backups()
+
+
+@pytest.mark.parametrize("cut", list(Cut))
+def test_every_request_survives_a_cut_connection(server, large, tmp_path, cut, monkeypatch) -> None:
+    monkeypatch.setattr("botocore.endpoint.time", SimpleNamespace(sleep=lambda _s: None))
+    with s3_proxy(server) as proxy:
+        proxy.cut = cut
+        destination = open_destination(f"s3://backups/{cut.name}", s3_endpoint=proxy.endpoint)
+        stored = destination.store(large, cluster_id=1, time=NOON)
+        assert destination.backups() == [stored]
+        destination.fetch(stored, tmp_path / "copy")
+        assert (tmp_path / "copy").read_bytes() == large.read_bytes()
+        destination.delete(stored)
+        destination.remove_incomplete(cluster_id=1, before=NOON + 1)
+    assert leftovers(server, cut.name) == []
+
+
+def test_a_download_resumes_while_it_makes_progress(server, large) -> None:
+    stored = opened(server, "resumed").store(large, cluster_id=1, time=NOON)
+    with s3_proxy(server) as proxy:
+        destination = open_destination("s3://backups/resumed", s3_endpoint=proxy.endpoint)
+        proxy.max_response_bytes = 900_000
+        destination.verify(stored)
+        proxy.max_response_bytes = 0
+        with pytest.raises(BackupError, match="cannot read") as caught:
+            destination.backups()
+    assert type(caught.value) is BackupError  # An outage is not a reason to skip a backup.
+
+
+def test_a_denied_manifest_is_skipped_but_an_outage_is_not(server, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.backups.s3._ATTEMPTS", 1)
+    file, warnings = write_snapshot(tmp_path / "db"), []
+    old, new = (opened(server, "denied").store(file, cluster_id=1, time=NOON + n) for n in (0, 1))
+    with s3_proxy(server) as proxy:
+        destination = open_destination("s3://backups/denied", s3_endpoint=proxy.endpoint)
+        proxy.reject = lambda request: 403 if new.name in request.path else 0
+        assert destination.backups(warnings.append) == [old]
+        assert new.name in warnings[0]
+        proxy.reject = lambda request: 503 if new.name in request.path else 0
+        with pytest.raises(BackupError, match=new.name):
+            destination.backups()
+
+
+@pytest.mark.parametrize("server", ["rclone"], indirect=True)  # It needs no KMS.
+@pytest.mark.parametrize(("sse", "key_id"), [("AES256", ""), ("aws:kms", "alias/backups")])
+def test_a_bucket_that_requires_server_side_encryption(server, large, tmp_path, sse, key_id):
+    def policy(request) -> int:
+        query = request.path.partition("?")[2]
+        creates = (request.command, query) in (("PUT", ""), ("POST", "uploads"))
+        name = "x-amz-server-side-encryption"
+        sent = request.headers.get(name, ""), request.headers.get(f"{name}-aws-kms-key-id", "")
+        return 0 if sent == ((sse, key_id) if creates else ("", "")) else 403
+
+    with s3_proxy(server) as proxy, make_cluster(tmp_path) as cluster:
+        proxy.reject, (member,) = policy, cluster.servers
+        url, endpoint = f"s3://backups/{sse[:3]}", f"--s3-endpoint={proxy.endpoint}"
+        save = (f"--endpoints={member.endpoint}", "snapshot", "save", url, endpoint)
+        assert "may require --backup-s3-sse" in kvstore(*save, code=1)
+        flags = (f"--s3-sse={sse}", f"--s3-sse-kms-key-id={key_id}")
+        kvstore(*save, *flags)
+        destination = open_destination(
+            url, s3_endpoint=proxy.endpoint, s3_sse=sse, s3_sse_kms_key_id=key_id
+        )
+        destination.store(large, cluster_id=1, time=NOON)
+        member.stop()
+        member.extra = tuple(
+            each.replace("--", "--backup-") for each in (f"--destination={url}", endpoint, *flags)
+        )
+        member.extra += ("--backup-interval=1s",)
+        member.start()
+        until(lambda: "scheduled backup saved" in member.log(), "a scheduled backup")
 
 
 def test_an_unreachable_server_is_an_error() -> None:

@@ -62,6 +62,14 @@ def test_retention_limits(count, age_s, deleted):
     assert [each.revision for each in found] == deleted
 
 
+def test_one_backup_from_the_future_does_not_expire_the_others():
+    backups = [replace(backup(n, 100.0 * n), interval_s=100) for n in range(1, 8)]
+    backups[5] = replace(backups[5], time=1e9)
+    for verified, deleted in ((backups[5], [2, 1]), (backups[6], [2, 1])):
+        found = expired(backups, verified, count=0, age_s=450)
+        assert [each.revision for each in found] == deleted
+
+
 def test_retention_deletes_only_predecessors():
     verified, skewed = backup(50, 1000.0), backup(40, 9999.0)
     others = [
@@ -82,6 +90,9 @@ def test_retention_deletes_only_predecessors():
         ("--backup-destination=b --backup-retain-count=-1", "at least 0"),
         ("--backup-destination=ftp://b", "invalid backup destination"),
         ("--backup-destination=b --backup-encryption-key-file=missing", "missing"),
+        ("--backup-destination=b --backup-s3-sse=AES256", "is a directory"),
+        ("--backup-destination=s3://b --backup-s3-sse=aes", "specify one of AES256"),
+        ("--backup-destination=s3://b --backup-s3-sse-kms-key-id=k", "does not use KMS"),
         ("--backup-destination=default.etcd/b", "inside the data directory"),
         ("--backup-destination=d/b --data-dir=./d", "inside the data directory"),
     ],
