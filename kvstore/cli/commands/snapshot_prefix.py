@@ -63,9 +63,8 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
         raise bad_args("--prefix is empty; to restore all keys, use `kvstore snapshot restore`")
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
-    revision, saved = read_backup(
-        BackupSource.of(location, options), target, lambda file: read_prefix(file, prefix, target)
-    )
+    source = BackupSource.of(location, options).preferring(session.client)
+    revision, saved = read_backup(source, target, lambda file: read_prefix(file, prefix, target))
     if not saved:
         raise CliError(
             f"the backup has no keys with prefix {options['prefix']!r} at revision {revision}; "
