@@ -47,6 +47,8 @@ ALLOWED = {
     "kvstore/cli/commands/snapshot.py": 1,
     # So does a scheduled one, and after a restart that gives the age of the last backup.
     "kvstore/backups/job_process.py": 2,
+    # Recognizes backups that are dated in the future.
+    "kvstore/backups/selection.py": 1,
     # The source of wall time, which the simulator replaces.
     "kvstore/store/node/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
