@@ -4,6 +4,9 @@ It is a facade over the core and the loop, with one call per kind of request. Fr
 take a callback (`done(value, error)`, called exactly once on the loop), which avoids a task and a
 future; infrequent ones are coroutines. All methods must be called on the event loop that ran
 `start`.
+
+Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
+fail as they do in etcd.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
+from kvstore.store.node.election_retries import ElectionRetry
 from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
@@ -114,6 +118,7 @@ class Node:
         self.cluster_id, self.member_id = running.cluster_id, running.member_id
         core, loop = running.core, running.loop
         self.start_revision = core.applier.machine.revision
+        self.request_timeout_s = core.timing.request_s
         self._leases = LeaseCalls(self, core, loop, running.calls, running.space)
         self.renewals = PendingRenewals(running.calls, self._leases, self.users)
         self._changes = MemberChanges(self, running)
@@ -376,6 +381,7 @@ class Node:
             linearizable=not request.serializable,
             caller=caller,
             short=not request.range_end,
+            retry=False,
         )
 
     def read_txn(
@@ -393,7 +399,7 @@ class Node:
             body = yield from view.read_txn(request)
             return ReadResult(view.revision, body)
 
-        self.read(reading, done, linearizable=not serializable, caller=caller)
+        self.read(reading, done, linearizable=not serializable, caller=caller, retry=caller is None)
 
     def read(
         self,
@@ -403,8 +409,16 @@ class Node:
         linearizable: bool,
         caller: Caller | None = None,
         short: bool = False,
+        retry: bool = True,
     ) -> None:
-        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`."""
+        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`. Without
+        `retry`, a leader change fails the read."""
+        if linearizable and retry:
+            send = partial(
+                self.read, start, linearizable=True, caller=caller, short=short, retry=False
+            )
+            ElectionRetry(send, done, self.request_timeout_s).start()
+            return
         running = self.running
         if linearizable and running.space.fenced:
             done(None, self.fenced_error)
@@ -435,7 +449,7 @@ class Node:
             self.running.core.confirm(lambda error: done(None, error))
             self.running.loop.wake()
 
-        await awaited(confirm)
+        await awaited(lambda done: ElectionRetry(confirm, done, self.request_timeout_s).start())
 
     def over_quota(self, cost_bytes: int) -> bool:
         """Returns whether a write of this cost exceeds the quota, and if so raises the NOSPACE
