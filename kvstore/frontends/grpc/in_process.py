@@ -11,11 +11,11 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from time import monotonic
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.errors import STOPPED, Code, EtcdError, detach
+from kvstore.errors import LEADER_CHANGED, STOPPED, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.call import (
     BidiMethod,
@@ -35,6 +35,8 @@ from kvstore.frontends.grpc.streaming import send_all
 __all__ = ("CallerInfo", "InProcessCalls", "Send")
 
 _LOG = logging.getLogger(__name__)
+_LEADER_CHANGES_MAX: Final = 3
+"""The number of leader changes that a call survives."""
 
 Send = Callable[[bytes], Awaitable[None]]
 """Delivers an encoded response, and returns when the receiver is ready for the next one."""
@@ -153,10 +155,18 @@ class InProcessCalls:
         return message_types(path)[1].FromString(response)
 
     async def unary(self, method: UnaryMethod, payload: bytes, caller: CallerInfo) -> bytes:
-        """Runs a unary method."""
+        """Runs a unary method. If a leader change fails it, which only happens to reads, retries
+        it as a gRPC client of etcd would."""
         async with self._tracked(method, caller):
             self._received(method, payload)
-            response = await _call(payload, caller).result(method.handler)
+            for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
+                try:
+                    response = await _call(payload, caller).result(method.handler)
+                    break
+                except EtcdError as error:
+                    if error != LEADER_CHANGED or not retries_left:
+                        raise
+                    detach(error)
             self._sent(method, response)
         return response
 
