@@ -1,9 +1,9 @@
 """Writes instances with optimistic concurrency control.
 
 A change is computed from the catalog and proposed on the condition that the key's revision is
-unchanged. After a conflict it is recomputed; by then the catalog reflects the competing write.
-After a few attempts the caller gets ABORTED. A change without effect proposes nothing, so it is
-confirmed by a linearizable read instead: this member may have missed an acknowledged write.
+unchanged. After a conflict, `write_path` has it recomputed; by then the catalog reflects the
+competing write. A change without effect proposes nothing, so it is confirmed by a linearizable read
+instead: this member may have missed an acknowledged write.
 
 Concurrent single-key changes are batched into one log entry:
 
@@ -22,20 +22,31 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdError, detach
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    LeaseRevokeRequest,
+    PutRequest,
+    RequestOp,
+    TxnRequest,
+    TxnResponse,
+)
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
-from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, TERM_ENDED, no_instance, not_written
+from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
 from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
 from kvstore.registry.leader_writes import IF_TERM
+from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
+from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
+from kvstore.store.statemachine.command import CommandKind
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -55,6 +66,7 @@ class Writer:
         self._node = node
         self._catalog = catalog
         self.batcher = WriteBatcher(node)
+        self.path = WritePath(node)
 
     async def find(self, name: InstanceName) -> CatalogEntry | None:
         """Returns a catalog entry, or None. On a miss, catches up first, because this member may be
@@ -126,20 +138,50 @@ class Writer:
             raise not_written(error) from None
         return response.revision, response.outcomes
 
-    async def submit_recreate(self, item: BatchItem) -> int:
-        """Like `submit_one` for a put that detaches a key from its lease. The key is deleted and
-        recreated in one revision, so readers never see it missing."""
-        reason = item.reason
-        delete = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
-        create = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
-        revision, outcomes = await self.submit((delete, create))
-        return revision if all(map(_applied, outcomes)) else 0
+    async def submit_detached(self, entry: CatalogEntry, value: bytes) -> int:
+        """Like `submit_one` for a put that detaches an instance from its lease.
+
+        A batch could only delete and recreate the key. Its items are independent, so that would
+        also recreate an instance that has just been deregistered.
+        """
+        node, key = self._node, instance_key(entry.name)
+        if node.over_quota(len(key) + len(value)):
+            raise NO_SPACE
+        request = TxnRequest(
+            compare=[Compare(key=key, target=Compare.MOD, mod_revision=entry.revision)],
+            success=[RequestOp(request_put=PutRequest(key=key, value=value))],
+        )
+        try:
+            result = await node.submit(
+                CommandKind.TXN, request.SerializeToString(), PRINCIPAL.get()
+            )
+        except EtcdError as error:
+            raise not_written(error) from None
+        if not TxnResponse.FromString(result.body).succeeded:
+            return 0
+        if entry.owned:
+            await self._revoke_unused(entry.lease)
+        return result.revision
+
+    async def _revoke_unused(self, lease: int) -> None:
+        """Revokes a lease unless it has keys. After an error, it expires on its own."""
+        node = self._node
+        try:
+            if not await node.reading(lambda view: view.lease_keys(lease), linearizable=False):
+                payload = LeaseRevokeRequest(ID=lease).SerializeToString()
+                await node.submit(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
+        except EtcdError as error:
+            detach(error)
 
     async def change_one(
         self, name: InstanceName, change: InstanceUpdate, *, caught_up: bool = False
     ) -> CatalogEntry:
         """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
-        await self.instance(name)
+        entry = await self.instance(name)
+        # Most health reports change nothing, and then need not hold the key.
+        is_final = caught_up and not self.path.is_busy(instance_key(name))
+        if is_final and change(entry.valid_instance, self._node.wall_ms()) is entry.instance:
+            return entry
         changed = await self.change((name,), change, caught_up=caught_up)
         if name not in changed:
             raise no_instance(name)
@@ -154,7 +196,9 @@ class Writer:
         """
         done: dict[InstanceName, CatalogEntry] = {}
         todo = list(names)
-        for _ in range(limits.CHANGE_ATTEMPTS):
+
+        async def attempt() -> dict[InstanceName, CatalogEntry]:
+            nonlocal todo, caught_up
             await self._catalog.wait_in_sync()
             retry: list[InstanceName] = []
             while todo:
@@ -163,7 +207,9 @@ class Writer:
                 return done
             todo = retry
             caught_up = True  # a retry follows a log entry or a linearizable read
-        raise CONTENDED
+            raise ConflictError
+
+        return await self.path.run([instance_key(name) for name in todo], attempt)
 
     async def _change_some(
         self,
@@ -316,6 +362,7 @@ class WriteBatcher:
 
     def _propose(self, batch: Sequence[_QueuedWrite]) -> None:
         def done(response: Any, error: EtcdError | None) -> None:
+            new_leases.close()
             self._on_entry_done()
             if error is None:
                 for each, outcome in zip(batch, response.outcomes, strict=True):
@@ -339,6 +386,10 @@ class WriteBatcher:
                         )
 
         self._in_flight += 1
+        # The leader starts the TTL of a new lease at once, but its holder first needs a response.
+        new_leases = ExitStack()
+        if leases := [each.item.lease for each in batch if each.item.lease]:
+            new_leases.enter_context(self._node.renewals.keeping_alive(leases, batch[0].principal))
         with TraceScope([trace for each in batch for trace in each.traces]):
             items = [each.item for each in batch]
             self._node.batch(items, done, if_term=batch[0].if_term, principal=batch[0].principal)

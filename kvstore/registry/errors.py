@@ -11,6 +11,7 @@ __all__ = (
     "NO_CHECKERS",
     "NO_EXTENDED_CHECKERS",
     "NO_TLS_CHECKERS",
+    "QUEUE_TIMEOUT",
     "TERM_ENDED",
     "behind",
     "invalid",
@@ -22,6 +23,11 @@ __all__ = (
 CONTENDED = EtcdError(
     Code.ABORTED,
     "registry: conflict with concurrent updates; nothing was changed, try again",
+)
+QUEUE_TIMEOUT = EtcdError(
+    Code.UNAVAILABLE,
+    "registry: timed out behind an earlier change to the same key, which this member could not "
+    "commit; try again, or use another member",
 )
 NO_CHECKERS = EtcdError(
     Code.FAILED_PRECONDITION,

@@ -15,8 +15,13 @@ __all__ = (
     "CACHE_DEPENDENCY_BYTES",
     "CACHE_ENTRY_BYTES",
     "CACHE_VALUE_SHARE",
-    "CHANGE_ATTEMPTS",
     "CHECKER_LEAVE_S",
+    "CONCURRENT_ATTEMPTS",
+    "CONFLICT_BACKOFF_MAX_S",
+    "CONFLICT_BACKOFF_S",
+    "PRIORITY_ATTEMPTS",
+    "PRIORITY_MAX_S",
+    "WRITE_QUEUE_MAX",
     "CHECKER_TTL_S",
     "CHECKING_JITTER",
     "CHECKING_RENEWALS",
@@ -114,8 +119,17 @@ HISTORY_SLICE_RECORDS: Final = 1_000
 
 BATCH_WAIT_S: Final = 0.02
 """Maximum time that a change waits for in-flight entries in order to be batched."""
-CHANGE_ATTEMPTS: Final = 6
-"""Maximum number of attempts for a change that conflicts with concurrent changes."""
+WRITE_QUEUE_MAX: Final = 10_000
+"""Maximum number of requests that wait for one key."""
+CONCURRENT_ATTEMPTS: Final = 2
+"""The number of attempts that a concurrent write makes before it holds its keys."""
+CONFLICT_BACKOFF_S: Final = 0.002
+"""The amount by which the backoff grows with each conflict of a request."""
+CONFLICT_BACKOFF_MAX_S: Final = 0.1
+PRIORITY_ATTEMPTS: Final = 3
+"""The number of attempts for which a request that keeps conflicting gets priority."""
+PRIORITY_MAX_S: Final = 1.0
+"""Maximum time for which another member's priority delays a request."""
 HEARTBEAT_CHUNK: Final = 5_000
 """Leases renewed per leadership confirmation."""
 

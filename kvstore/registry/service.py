@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
@@ -28,6 +29,7 @@ from kvstore.model.names import (
     check_instance_id,
     check_label,
     check_service,
+    guard_key,
     instance_key,
     namespace_key,
 )
@@ -37,7 +39,7 @@ from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.check_support import capable_members, unsupported_error
-from kvstore.registry.errors import CONTENDED, no_namespace
+from kvstore.registry.errors import no_namespace
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
@@ -55,6 +57,7 @@ from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.subscribers import AckResult, AckTracker
 from kvstore.registry.watching import WatchManager
+from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
 
@@ -76,6 +79,7 @@ class RegistryService:
         self.subscribers = AckTracker(node, catalog, self.watching)
         self._writer = Writer(node, catalog)
         self.batcher = self._writer.batcher
+        self.writes = self._writer.path
         self._heartbeats = Heartbeats(node, catalog)
 
     def close(self) -> None:
@@ -109,8 +113,11 @@ class RegistryService:
         A `ttl_s` of 0 selects the default. With `persistent`, the instance needs no heartbeats and
         stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
         that has had a lease does not replace another owner's live registration. `caught_up` means
-        that the caller has just waited for a linearizable read, which saves another one. With
-        `only_at`, raises `CONTENDED` unless the stored instance has that revision, or 0 for none.
+        that the caller has just waited for a linearizable read, which saves another one.
+
+        A caller that derives `requested` from the stored instance does so in its own attempt of
+        `writes`, keeps the instance alive, and passes its revision, or 0 for none, as `only_at`. If
+        the instance has changed, this raises `ConflictError`.
 
         Raises `ValidationError`, or NOT_FOUND for an unknown namespace.
         """
@@ -136,22 +143,19 @@ class RegistryService:
         )
         check_instance_id(requested.id)
         check(requested)
-        permit_key(self.node, instance_key(requested.name))
-        await self._need_namespace(requested.namespace)
-        if requested.checks:
-            await self._need_checkers(requested.checks)
+        name = requested.name
+        key = instance_key(name)
+        permit_key(self.node, key)
         if owner is not None:
             requested = with_token(requested, owner.token)
-        for _ in range(limits.CHANGE_ATTEMPTS):
-            await self.catalog.wait_in_sync()
-            if only_at is not None and only_at != self.catalog.revision_of(requested.name):
-                break
-            registered = await self._try_to_register(requested, owner, caught_up)
-            if registered is not None:
-                return registered
-            if not persistent:
-                requested = requested._replace(lease=self.node.new_lease_id())
-        raise CONTENDED
+        attempt = partial(self._try_to_register, requested, owner, caught_up, only_at)
+        if only_at is not None:
+            return await attempt()
+        if self.catalog.entry(name) is None:
+            return await self.writes.run((key,), attempt)
+        # The client sends no heartbeat while it waits for the response.
+        with self.keeping_alive((), (name,), PRINCIPAL.get()):
+            return await self.writes.run((key,), attempt)
 
     async def _need_checkers(self, checks: Sequence[Check]) -> None:
         """Raises if no member would run these checks, in which case the instance would expire."""
@@ -161,17 +165,24 @@ class RegistryService:
             raise unsupported_error(self.catalog, checks)
 
     async def _try_to_register(
-        self, requested: Instance, owner: Owner | None, caught_up: bool
-    ) -> RegisterResult | None:
-        """Makes one attempt. Returns None after a conflict or if the lease is just expiring."""
-        entry = self.catalog.entry(requested.name)
+        self, requested: Instance, owner: Owner | None, caught_up: bool, only_at: int | None
+    ) -> RegisterResult:
+        """Makes one attempt."""
+        await self._need_namespace(requested.namespace)
+        if requested.checks:
+            await self._need_checkers(requested.checks)
+        await self.catalog.wait_in_sync()
+        if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile
+            requested = requested._replace(lease=self.node.new_lease_id())
         if owner is not None and owner.lease:
             successor = await self._successor(requested.name, owner)
             if successor is not None and not (
                 successor.valid_instance.silent or successor.valid_instance.stale
             ):
                 raise superseded(successor.valid_instance)
-            entry = self.catalog.entry(requested.name)
+        entry = self.catalog.entry(requested.name)
+        if only_at is not None and only_at != (entry.revision if entry is not None else 0):
+            raise ConflictError
         before = entry.instance if entry is not None else None
         try:
             return await self._write_registration(requested, entry, caught_up)
@@ -196,8 +207,8 @@ class RegistryService:
 
     async def _write_registration(
         self, requested: Instance, entry: CatalogEntry | None, caught_up: bool
-    ) -> RegisterResult | None:
-        """Replaces `entry`. Returns None if it has changed in the meantime."""
+    ) -> RegisterResult:
+        """Replaces `entry`. Raises `ConflictError` if it has changed in the meantime."""
         name = requested.name
         before = entry.instance if entry is not None else None
         action = BatchAction.PUT_NEW_LEASE if requested.lease else BatchAction.PUT_KEEP
@@ -212,9 +223,9 @@ class RegistryService:
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            with self.keeping_alive((entry.lease,), (), PRINCIPAL.get()):
-                is_current = caught_up or await self._writer.is_current(entry)
-            return RegisterResult(entry, created=False) if is_current else None
+            if caught_up or await self._writer.is_current(entry):
+                return RegisterResult(entry, created=False)
+            raise ConflictError
         value = encode(after)
         item = BatchItem(
             instance_key(name),
@@ -228,15 +239,13 @@ class RegistryService:
         self.catalog.expect(value, after)
         try:
             if entry is not None and entry.lease and not after.lease:
-                # This would also recreate an instance that has been removed, with its override.
-                is_current = await self._writer.is_current(entry)
-                revision = await self._writer.submit_recreate(item) if is_current else 0
+                revision = await self._writer.submit_detached(entry, value)
             else:
                 revision = await self._writer.submit_one(item)
         finally:
             self.catalog.cancel_expected(name)
         if not revision:
-            return None
+            raise ConflictError
         created = revision if entry is None else entry.created
         stored = self.catalog.entry(name)
         if stored is None or stored.revision != revision:
@@ -261,8 +270,7 @@ class RegistryService:
         permitted = self.node.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
-            with self.keeping_alive((), (name,), PRINCIPAL.get()):
-                await self._writer.catch_up()
+            await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
         (ttl,) = await self.heartbeat((), (name,), permitted)
         return ttl
@@ -311,23 +319,28 @@ class RegistryService:
         does nothing if it belongs to another process.
         """
         reason = deregistered(_reason(text)).line
-        for _ in range(limits.CHANGE_ATTEMPTS):
+        key = instance_key(name)
+
+        async def attempt() -> tuple[CatalogEntry | None, int]:
+            """Returns the removed entry, if any, and the revision that removed or replaced it."""
             entry = await self._writer.find(name)
             if entry is None or only_at not in (0, entry.revision):
-                return DeregisterResult(None, None)
+                return None, 0
             if is_foreign(entry, owner):
-                successor = await self._successor(name, owner)
-                if successor is None:
-                    continue
                 # Clients use the owner's address until they have seen the successor.
-                acknowledged = await self._acknowledged((name,), successor.revision, wait_s)
-                return DeregisterResult(None, acknowledged, superseded=True)
-            revision = await self._writer.submit_one(
-                BatchItem(instance_key(name), entry.revision, BatchAction.DELETE, reason=reason)
-            )
-            if revision:
-                return DeregisterResult(entry, await self._acknowledged((name,), revision, wait_s))
-        raise CONTENDED
+                if (successor := await self._successor(name, owner)) is not None:
+                    return None, successor.revision
+            elif revision := await self._writer.submit_one(
+                BatchItem(key, entry.revision, BatchAction.DELETE, reason=reason)
+            ):
+                return entry, revision
+            raise ConflictError
+
+        last, gone_at = await self.writes.run((key,), attempt)
+        if not gone_at:
+            return DeregisterResult(None, None)
+        acknowledged = await self._acknowledged((name,), gone_at, wait_s)
+        return DeregisterResult(last, acknowledged, superseded=last is None)
 
     async def _acknowledged(
         self, names: Sequence[InstanceName], revision: int, wait_s: float
@@ -365,8 +378,6 @@ class RegistryService:
         successor = await self._successor(name, owner)
         if successor is not None:
             raise superseded(successor.valid_instance)
-        if is_heartbeat and (await self._writer.instance(name)).owned:
-            await self._beat(name)
 
         def change_own(instance: Instance, now_ms: int) -> Instance:
             # A successor may register while the write is in flight.
@@ -376,6 +387,8 @@ class RegistryService:
 
         # The client sends no further heartbeat while it waits for this response.
         with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
+            if is_heartbeat and (await self._writer.instance(name)).owned:
+                await self._beat(name)
             return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(
@@ -503,15 +516,18 @@ class RegistryService:
     async def end_guard(self, service: ServiceName, *, confirm: bool) -> int:
         """Ends self-preservation. Returns the number of held instances, or 0 if it was inactive."""
         check_service(*service)
-        for _ in range(limits.CHANGE_ATTEMPTS):
+
+        async def attempt() -> int:
             await self._writer.catch_up()
             record = self.catalog.guards.get(service)
             if record is None:
                 return 0
-            if await self._writer.submit_one(end_write(service, record, confirm=confirm)):
-                held = record.fields.get("silent", 0)
-                return held if type(held) is int else 0
-        raise CONTENDED
+            if not await self._writer.submit_one(end_write(service, record, confirm=confirm)):
+                raise ConflictError
+            held = record.fields.get("silent", 0)
+            return held if type(held) is int else 0
+
+        return await self.writes.run((guard_key(service),), attempt)
 
     async def set_settings(
         self, service: ServiceName, guard: Mapping[str, Any]

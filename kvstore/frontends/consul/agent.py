@@ -135,7 +135,8 @@ class AgentWrites:
         register = partial(
             self._registrar.register, requested, check_requests, replace_checks=replace_checks
         )
-        await self._registrar.on_current_state(register, requested, check_requests)
+        with self._registrar.keeping_alive(node, (service_id,)):
+            await self._registrar.on_current_state(register, requested, check_requests)
         if sidecar is None:
             return EMPTY
         _LOG.warning(
@@ -171,8 +172,11 @@ class AgentWrites:
                 "Invalid check: the cluster runs only service checks; set ServiceID or use a TTL "
                 "check",
             )
-        await self._registrar.catch_up()
-        if not await self._registrar.add_check(self._node(req), service_id, check_request):
+        node = self._node(req)
+        with self._registrar.keeping_alive(node, (service_id,), (check_request.definition.id,)):
+            await self._registrar.catch_up()
+            added = await self._registrar.add_check(node, service_id, check_request)
+        if not added:
             raise ApiError(HTTPStatus.NOT_FOUND, f'ServiceID "{service_id}" does not exist')
         return EMPTY
 

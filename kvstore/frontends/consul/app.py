@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from kvstore.base.go_values import BadValueError, parse_duration
-from kvstore.errors import LEADER_CHANGED, EtcdError, detach
+from kvstore.errors import EtcdError
 from kvstore.frontends.consul.agent import AgentReads, AgentWrites
 from kvstore.frontends.consul.autopilot import AutopilotEndpoints
 from kvstore.frontends.consul.catalog import CatalogEndpoints
@@ -63,8 +63,6 @@ Routes = Mapping[tuple[str, str], Handler]
 "health/service/")."""
 
 _API_PREFIX: Final = "/v1/"
-_READ_RETRIES: Final = 3
-"""Retries of a read that an election interrupts. Unlike etcd's clients, Consul's do not retry."""
 _ENTERPRISE: Final = {"ns": "Namespaces are", "partition": "Partitions are"}
 
 
@@ -142,19 +140,12 @@ class Router(HttpApi):
         self._check(req)
         if started_write(request) is None:  # otherwise the fast path has authenticated the client
             req.permissions = await self._context.authenticator.authenticate(request, req.token)
-        retries = _READ_RETRIES if request.method == "GET" else 0
-        while True:
-            try:
-                result = await (started_write(request) or handler(req))
-                offer_result(req, result, self._context.registry)
-                return await respond(req, result, has_leader=self._context.registry.has_leader)
-            except WrongDatacenterError as redirect:
-                return await self._forwarder.forward_to_named(redirect, req)
-            except EtcdError as error:
-                if error != LEADER_CHANGED or not retries:
-                    raise
-                detach(error)
-                retries -= 1
+        try:
+            result = await (started_write(request) or handler(req))
+        except WrongDatacenterError as redirect:
+            return await self._forwarder.forward_to_named(redirect, req)
+        offer_result(req, result, self._context.registry)
+        return await respond(req, result, has_leader=self._context.registry.has_leader)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""

@@ -167,7 +167,8 @@ class CatalogEndpoints:
         checks = await self._checks(body, service_id)
         own = [check for owner, check in checks if owner == service_id]
         store = partial(self._store, body, service, requested, checks)
-        await self._registrar.on_current_state(store, requested, own)
+        with self._registrar.keeping_alive(name, {service_id or "", *(each for each, _ in checks)}):
+            await self._registrar.on_current_state(store, requested, own)
         return _TRUE
 
     async def _store(

@@ -58,7 +58,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.errors import CONTENDED
+from kvstore.registry.write_path import ConflictError
 
 __all__ = ("ExtraOperations", "DeniedError", "KeyStore", "ReadResult", "transaction")
 
@@ -90,6 +90,10 @@ class ExtraOperations(Protocol):
         """Whether all the operations are reads."""
 
     @property
+    def keys(self) -> Sequence[bytes]:
+        """The keys that the operations are likely to depend on."""
+
+    @property
     def errors(self) -> Sequence[object]:
         """Errors from the last call to `evaluate`."""
 
@@ -103,6 +107,7 @@ class KeyStore:
 
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
+        self._writes = context.registry.writes
         self._callers = context.authenticator
         self._prefix = context.consul_kv_prefix.encode()
         self._delays = delays
@@ -236,7 +241,9 @@ class KeyStore:
             return 0, KvOutcome([], denied)
         verbs = {each.verb for each in operations}
         linearizable = extra is not None or "lock" in verbs or verbs <= READING
-        for _ in range(limits.CHANGE_ATTEMPTS):
+
+        async def attempt() -> tuple[int, KvOutcome]:
+            nonlocal linearizable
             with self.read_budget() as charge:
                 revision, pending = await self._read_state(
                     operations, charge, stale=not linearizable
@@ -260,7 +267,12 @@ class KeyStore:
             elif linearizable:
                 return revision, _as_of(revision, outcome)
             linearizable = True
-        raise CONTENDED
+            raise ConflictError
+
+        keys = [self._prefix + each.key for each in operations]
+        return await self._writes.run(
+            [*keys, *(extra.keys if extra is not None else ())], attempt, concurrent=True
+        )
 
     def _note(
         self, operations: Sequence[KvOperation], extra: ExtraOperations | None, *, denied: bool

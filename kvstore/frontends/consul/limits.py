@@ -12,7 +12,6 @@ __all__ = (
     "CACHED_ROW_BYTES",
     "INLINE_RENDER_INSTANCES_MAX",
     "BODY_BYTES_MAX",
-    "CHANGE_ATTEMPTS",
     "CHECKED_TTL_S",
     "CHECK_TIMEOUT_S",
     "EVENTS_MAX",
@@ -24,7 +23,6 @@ __all__ = (
     "FOLLOWER_EXPIRY_DELAY_S",
     "PERMANENT_LEASE_TTL_S",
     "LOCK_DELAY_MAX_S",
-    "NODE_ATTEMPTS",
     "PAGE_BYTES",
     "REMOVAL_AFTER_MIN_S",
     "SCOPES_IDLE_MAX",
@@ -91,8 +89,6 @@ WAKEUPS_PER_ITERATION: Final = 20
 INDEXED_PER_ITERATION: Final = 100
 """Changed instances indexed per event loop iteration. Each takes about 50 µs."""
 
-NODE_ATTEMPTS: Final = 6
-"""Maximum number of attempts to update a node that is being modified concurrently."""
 WATCH_BATCH_MESSAGES: Final = 100
 WATCH_BATCH_BYTES: Final = 1024 * 1024
 """Size of one batch read from a watch stream."""
@@ -108,8 +104,6 @@ INLINE_RENDER_INSTANCES_MAX: Final = 50
 VALUE_BYTES_MAX: Final = 512 * 1024
 """Maximum size of a KV value."""
 TXN_OPERATIONS_MAX: Final = 128
-CHANGE_ATTEMPTS: Final = 10
-"""Maximum number of attempts for a KV write that conflicts with concurrent writes."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
 PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024

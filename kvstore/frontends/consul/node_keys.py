@@ -30,6 +30,8 @@ from kvstore.registry.catalog_tables import StoredKey
 from kvstore.registry.changes import WriteBatcher
 from kvstore.registry.errors import CONTENDED
 from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.service import RegistryService
+from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member
 
@@ -179,19 +181,22 @@ class NodeKeys:
     # ---- updating nodes ------------------------------------------------------------------
 
     async def change(
-        self, name: str, change: NodeUpdate, batcher: WriteBatcher
+        self, name: str, change: NodeUpdate, registry: RegistryService
     ) -> ConsulNode | None:
-        """Updates a node's record with compare-and-swap, retrying on conflict."""
-        for _ in range(limits.NODE_ATTEMPTS):
+        """Updates a node's record, and returns the record that it replaced."""
+        key = node_key(name)
+
+        async def attempt() -> ConsulNode | None:
             before = self.nodes.get(name)
             after = change(before)
-            if after == before:
-                return before
-            written = await self._write(node_key(name), before, after, batcher)
-            await self.refresh()
-            if written:
-                return after
-        raise CONTENDED
+            if after != before:
+                written = await self._write(key, before, after, registry.batcher)
+                await self.refresh()
+                if not written:
+                    raise ConflictError
+            return before
+
+        return await registry.writes.run((key,), attempt)
 
     async def _write(
         self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher

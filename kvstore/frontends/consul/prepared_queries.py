@@ -43,7 +43,7 @@ from kvstore.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.errors import CONTENDED
+from kvstore.registry.write_path import ConflictError
 
 __all__ = ("QueryEndpoints", "Query", "find_query", "render_template", "read_query", "stored_query")
 
@@ -99,7 +99,8 @@ class QueryEndpoints:
         """Stores a query unless its name is already taken."""
         lease = lease_of(query["Session"])
         put = put_op(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
-        for _ in range(limits.CHANGE_ATTEMPTS):
+
+        async def attempt() -> None:
             revision, queries = await self._read()
             if not is_new:
                 _check_exists(query["ID"], queries)
@@ -107,9 +108,10 @@ class QueryEndpoints:
             if query["Session"] and lease not in self._node.machine.leases:
                 raise _failed(f"invalid session {json.dumps(query['Session'])}")
             unchanged = unchanged_since(revision, QUERIES, QUERIES_END)
-            if await write(self._node, TxnRequest(compare=[unchanged], success=[put])):
-                return
-        raise CONTENDED
+            if not await write(self._node, TxnRequest(compare=[unchanged], success=[put])):
+                raise ConflictError
+
+        await self._context.registry.writes.run((QUERIES,), attempt)
 
     async def _read(self, *, permitted: bool = False) -> tuple[int, list[Query]]:
         """Returns all queries, or with `permitted` those that the client may read."""

@@ -3,18 +3,21 @@
 A service is identified by its node and ID. It may have just been registered through another member,
 so this member catches up before reporting that a service does not exist. It also catches up before
 a change that its own state could make look redundant, which it would acknowledge without a write.
+
+Requests take their keys in `write_path` in this order: a check ID or a service ID, then a service's
+node state, and last the key of one instance or node. The IDs have queues of their own, because a
+check can move to another owner and a service to another name.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial, reduce
-from typing import TypeVar
-from weakref import WeakValueDictionary
+from typing import TypeAlias, TypeVar
 
 from kvstore.audit.request import note
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import Code, EtcdError, detach
 from kvstore.frontends.consul.check_definitions import CheckDefinition, CheckRequest
 from kvstore.frontends.consul.check_states import (
     SERVICE_MAINTENANCE,
@@ -30,7 +33,6 @@ from kvstore.frontends.consul.check_states import (
     with_maintenance,
     without_check,
 )
-from kvstore.frontends.consul.limits import CHANGE_ATTEMPTS
 from kvstore.frontends.consul.node_keys import NodeKeys
 from kvstore.frontends.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.frontends.consul.nodes import MAINTENANCE, ConsulNode
@@ -39,15 +41,19 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.model.consul import consul_data, node_of, service_id_of
 from kvstore.model.instances import Instance, check
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
-from kvstore.model.names import ValidationError, instance_key, node_key
+from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.errors import CONTENDED, TERM_ENDED
+from kvstore.registry.changes import InstanceUpdate
+from kvstore.registry.errors import TERM_ENDED
 from kvstore.registry.leader_writes import IF_TERM, caught_up_term
+from kvstore.registry.write_path import ConflictError
 
 __all__ = ("Registrar",)
 
 T = TypeVar("T")
+_Owner: TypeAlias = ConsulNode | Instance
+"""The node or service that a check belongs to."""
 
 
 class Registrar:
@@ -56,17 +62,24 @@ class Registrar:
     def __init__(self, context: ServerContext, view: ConsulView) -> None:
         self._member = context.node
         self._registry = context.registry
-        self._batcher = context.registry.batcher
+        self._writes = context.registry.writes
         self._view = view
         self._keys: NodeKeys = view.keys
-        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
-    def _lock(self, node: str, service_id: str = "") -> asyncio.Lock:
-        """Returns the lock that serializes read-modify-write updates of a service."""
-        lock = self._locks.get((node, service_id))
-        if lock is None:
-            lock = self._locks[node, service_id] = asyncio.Lock()
-        return lock
+    def keeping_alive(
+        self, node: str, service_ids: Collection[str], check_ids: Collection[str] = ()
+    ) -> AbstractContextManager[None]:
+        """Keeps alive, during a request, the TTL checks that it will restart: those named, and all
+        of these services. The client sends no further heartbeat until it has the response."""
+        leases = [lease for each in check_ids for lease in self._leases_of(node, each)]
+        for service_id in service_ids:
+            entry = self._view.find(node, service_id)
+            if entry is not None and entry.owned:
+                checks = definitions_of(entry.valid_instance)
+                leases += entry.lease, *(self._keys.lease_of(node, each.id) for each in checks)
+        return (
+            self._registry.keeping_alive(leases, (), PRINCIPAL.get()) if leases else nullcontext()
+        )
 
     # ---- lookup --------------------------------------------------------------------------
 
@@ -76,35 +89,25 @@ class Registrar:
         await self._view.settle()
 
     async def find(self, node: str, service_id: str) -> CatalogEntry | None:
-        """Returns a service by node and ID, or None."""
-        return await self._find_with_catch_up(lambda: self._view.find(node, service_id))
-
-    async def _find_with_catch_up(self, find: Callable[[], T | None]) -> T | None:
-        """Runs a lookup. On a miss, catches up with the cluster and retries once."""
+        """Returns a service by node and ID, or None. On a miss, catches up first."""
         await self._view.settle()
-        found = find()
-        if found is None:
+        if self._view.find(node, service_id) is None:
             await self.catch_up()
-            found = find()
-        return found
+        return self._view.find(node, service_id)
 
-    async def _with_check(self, node: str, check_id: str) -> ConsulNode | CatalogEntry | None:
+    def _owner_of(self, node: str, check_id: str) -> _Owner | None:
         """Returns the node or service that owns a check, or None. If the check has copies, prefers
         one that the client may write."""
-
-        def find() -> ConsulNode | CatalogEntry | None:
-            owners: dict[bytes, ConsulNode | CatalogEntry] = {}
-            stored_node = self._keys.nodes.get(node)
-            if stored_node is not None and stored_node.check(check_id) is not None:
-                owners[node_key(node)] = stored_node
-            for entry in reversed(self._view.check_owners(node, check_id)):
-                if _defines(entry.valid_instance, check_id):
-                    owners[instance_key(entry.name)] = entry
-            if len(owners) > 1:
-                return owners[max(owners, key=self._may_write)]
-            return next(iter(owners.values()), None)
-
-        return await self._find_with_catch_up(find)
+        owners: dict[bytes, _Owner] = {}
+        stored_node = self._keys.nodes.get(node)
+        if stored_node is not None and stored_node.check(check_id) is not None:
+            owners[node_key(node)] = stored_node
+        for entry in reversed(self._view.check_owners(node, check_id)):
+            if _defines(entry.valid_instance, check_id):
+                owners[instance_key(entry.name)] = entry.valid_instance
+        if len(owners) > 1:
+            return owners[max(owners, key=self._may_write)]
+        return next(iter(owners.values()), None)
 
     # ---- services --------------------------------------------------------------------------
 
@@ -149,25 +152,11 @@ class Registrar:
         `term` comes from `on_current_state`. Raises `ValidationError`, `ApiError` or `EtcdError`.
         """
         node, service_id = node_of(requested), service_id_of(requested)
-        async with self._lock(node, service_id):
-            write = partial(self._register, requested, check_requests, replace_checks, term)
-            stored = await self._retry_on_conflict(write)
-        await self._remove_from_others(node, service_id, check_requests)
+        register = partial(self._register, requested, check_requests, replace_checks, term)
+        stored, moves = await self._writes.run((_id_key("service", node, service_id),), register)
+        if moves:
+            await self._complete_moves(node, service_id, moves)
         return stored
-
-    async def _retry_on_conflict(self, write: Callable[[set[int]], Awaitable[T]]) -> T:
-        """Calls `write`, which derives a service from the view and stores it with `_put`, until no
-        other write comes between these steps. Its argument collects the renewed leases."""
-        renewed: set[int] = set()
-        for _ in range(CHANGE_ATTEMPTS):
-            await self._view.settle()
-            try:
-                return await write(renewed)
-            except EtcdError as error:
-                if error != CONTENDED:
-                    raise
-                detach(error)
-        raise CONTENDED
 
     async def _register(
         self,
@@ -175,39 +164,66 @@ class Registrar:
         check_requests: Sequence[CheckRequest],
         replace_checks: bool,
         term: int,
-        renewed: set[int],
-    ) -> Instance:
+    ) -> tuple[Instance, Sequence[CheckRequest]]:
         """Merges a registration with the view's state and stores it. If there is a `term`, it
-        stores only a new service, and only in that term."""
+        stores only a new service, and only in that term. Also returns the checks as registered."""
         node, service_id = node_of(requested), service_id_of(requested)
-        entry = self._view.find(node, service_id)
-        if term and entry is not None:
-            raise TERM_ENDED  # there may be nothing to write, so the term would not be confirmed
-        before = entry.instance if entry is not None else None
-        if before is not None and before.service != requested.service:
-            # A service with the same ID from another API may be a different application.
-            before = before if "node" in consul_data(before) else None
-        now_ms = self._member.wall_ms()
-        check_requests = [self._inherit(node, service_id, each) for each in check_requests]
-        new = with_checks(requested, check_requests, before, now_ms, replace=replace_checks)
-        stored_node = self._keys.nodes.get(node)
-        if stored_node is not None:  # never routable on an unhealthy node, even briefly
-            new = after_node_check(new, *stored_node.worst(), now_ms)
-        previous = IF_TERM.set(term)
-        try:
-            stored = await self._put(new, before, renewed, caught_up=not term)
-        finally:
-            IF_TERM.reset(previous)
-        if before is not None and before.name != new.name:
+        renewed: set[int] = set()
+
+        async def attempt() -> tuple[Instance | None, Instance, Sequence[CheckRequest], bool]:
+            await self._view.settle()
+            entry = self._view.find(node, service_id)
+            if term and entry is not None:
+                raise TERM_ENDED  # there may be nothing to write, which would not confirm the term
+            before = entry.instance if entry is not None else None
+            if before is not None and before.service != requested.service:
+                # A service with the same ID from another API may be a different application.
+                before = before if "node" in consul_data(before) else None
+            now_ms = self._member.wall_ms()
+            checks = [self._inherit(node, service_id, each) for each in check_requests]
+            new = with_checks(requested, checks, before, now_ms, replace=replace_checks)
+            stored_node = self._keys.nodes.get(node)
+            if stored_node is not None:  # never routable on an unhealthy node, even briefly
+                new = after_node_check(new, *stored_node.worst(), now_ms)
+            previous = IF_TERM.set(term)
+            try:
+                stored = await self._put(new, before, renewed, caught_up=not term)
+            finally:
+                IF_TERM.reset(previous)
+            return before, stored, checks, stored_node is not None
+
+        keys = (instance_key(requested.name),)
+        before, stored, checks, had_node = await self._writes.run(keys, attempt)
+        if before is not None and before.name != stored.name:
             # The service was renamed, or was originally registered through another API.
             if in_service_maintenance(before):
-                await self._set_maintenance(new, str(consul_data(before)["maintenance"]))
-            await self._registry.deregister(before.name, f"replaced by {new.name}")
-        if stored_node is not None or node in self._keys.nodes:
-            await self._apply_node_state(new, node)
+                await self._set_maintenance(stored, str(consul_data(before)["maintenance"]))
+            await self._registry.deregister(before.name, f"replaced by {stored.name}")
+        if had_node or node in self._keys.nodes:
+            await self._apply_node_state(stored, node)
         if replace_checks and before is not None and in_service_maintenance(before):
-            await self._set_maintenance(new, None)  # in Consul, maintenance mode is a check
-        return stored
+            await self._set_maintenance(stored, None)  # in Consul, maintenance mode is a check
+        return stored, checks
+
+    async def _rewrite(
+        self,
+        name: InstanceName,
+        derive: Callable[[Instance], Instance],
+        moved: Collection[str] = (),
+    ) -> Instance | None:
+        """Registers a service again as `derive` returns it, unless that is the same object. Returns
+        the service that it replaced, or None if there is none. `moved` is as in `_put`."""
+        renewed: set[int] = set()
+
+        async def attempt() -> Instance | None:
+            await self._view.settle()
+            entry = self._registry.catalog.entry(name)
+            before = entry.instance if entry is not None else None
+            if before is not None and (after := derive(before)) is not before:
+                await self._put(after, before, renewed, moved)
+            return before
+
+        return await self._writes.run((instance_key(name),), attempt)
 
     async def _put(
         self,
@@ -221,7 +237,8 @@ class Registrar:
         """Stores an instance, restarts the TTLs of its checks and returns it as it was stored. The
         `moved` checks now belong to another service, and keep their leases.
 
-        `new` was derived from the catalog, so a concurrent change raises `CONTENDED`.
+        `new` was derived from the catalog, so a concurrent change raises `ConflictError`. New
+        leases then remain, because the retry needs them, and so may the competing write.
         """
         revision = self._registry.catalog.revision_of(new.name)
         node = node_of(new)
@@ -234,14 +251,13 @@ class Registrar:
             result = await self._registry.register(
                 new, persistent=not new.ttl_s, portless=True, caught_up=caught_up, only_at=revision
             )
-        except (EtcdError, ValidationError) as error:
-            if error == CONTENDED:
-                raise  # the retry needs the new leases, and so may the competing write
+        except (EtcdError, ValidationError):
             old = definitions_of(before) if before is not None else []
             for id_ in own.keys() - {each.id for each in old}:
                 await self._keys.revoke_check(node, id_)
             raise
-        await self._revoke_checks(before, {*own, *moved})
+        if result.entry.instance is not before:
+            await self._revoke_checks(before, {*own, *moved})
         return result.entry.valid_instance
 
     async def _revoke_checks(self, before: Instance | None, left: Collection[str] = ()) -> None:
@@ -254,27 +270,26 @@ class Registrar:
 
     async def deregister(self, node: str, service_id: str) -> bool:
         """Deregisters a service. Returns False if it does not exist."""
-        async with self._lock(node, service_id):
-            for _ in range(2):  # it may just have been renamed through another member
-                entry = await self.find(node, service_id)
-                if entry is None:
-                    break
-                if (last := (await self._registry.deregister(entry.name)).last) is not None:
-                    await self._revoke_checks(last.instance)
-                    return True
-            return False
+
+        async def attempt() -> bool:
+            entry = await self.find(node, service_id)
+            if entry is None:
+                return False
+            if (last := (await self._registry.deregister(entry.name)).last) is None:
+                raise ConflictError  # it may just have been renamed through another member
+            await self._revoke_checks(last.instance)
+            return True
+
+        return await self._writes.run((_id_key("service", node, service_id),), attempt)
 
     async def set_maintenance(self, node: str, service_id: str, reason: str | None) -> bool:
         """Enables maintenance mode for a service, or disables it if `reason` is None. Returns False
         if the service does not exist."""
         await self.catch_up()
         entry = self._view.find(node, service_id)
-        if entry is None:
-            return False
-        await self._set_maintenance(entry.valid_instance, reason)
-        return True
+        return entry is not None and await self._set_maintenance(entry.valid_instance, reason)
 
-    async def _set_maintenance(self, service: Instance, reason: str | None) -> None:
+    async def _set_maintenance(self, service: Instance, reason: str | None) -> bool:
         stored_node = self._keys.nodes.get(node_of(service))
         node_reason = stored_node.maintenance if stored_node is not None else None
 
@@ -286,7 +301,7 @@ class Registrar:
                 after = with_maintenance(after, node_reason, now_ms, of_node=True)
             return after
 
-        await self._registry.amend(service.name, change)
+        return await self._amend(service.name, change) is not None
 
     # ---- nodes -----------------------------------------------------------------------------
 
@@ -318,14 +333,14 @@ class Registrar:
             await self._keys.change(
                 node.name,
                 lambda before: node if before is None else before.with_attributes(node),
-                self._batcher,
+                self._registry,
             )
         finally:
             IF_TERM.reset(previous)
         for name in replaced:
             await self.deregister_node(name)
         for entry in moved:
-            await self._registry.amend(
+            await self._amend(
                 entry.name,
                 lambda instance, now_ms: (
                     instance._replace(address=node.address, changed_ms=now_ms)
@@ -345,7 +360,7 @@ class Registrar:
         stored_node = self._keys.nodes.get(node)
         for each in stored_node.checks if stored_node is not None else ():
             await self._keys.revoke_check(node, each.definition.id)
-        await self._keys.change(node, lambda _before: None, self._batcher)
+        await self._keys.change(node, lambda _before: None, self._registry)
 
     def _permit_deregistering(self, node: str) -> None:
         """Raises unless the client may remove everything on a node, so that a denied request
@@ -368,27 +383,52 @@ class Registrar:
         await self.catch_up()
         await self.change_node(node, change)
 
-    async def change_node(self, name: str, change: ChangeNode) -> None:
-        """Updates a node's record and then propagates the change to its services."""
-        await self._keys.change(name, change, self._batcher)
+    async def change_node(self, name: str, change: ChangeNode) -> ConsulNode | None:
+        """Updates a node's record and then propagates the change to its services. Returns the
+        record that it replaced."""
+        before = await self._keys.change(name, change, self._registry)
         await self._view.settle()
         for entry in self._view.on_node(name):
             await self._apply_node_state(entry.valid_instance, name)
+        return before
 
     async def _apply_node_state(self, instance: Instance, name: str) -> None:
         """Applies a node's checks and maintenance mode to a service. Starts over if the node
         changes in the meantime, because that writer may have found the service up to date."""
-        applied = None
-        for _ in range(CHANGE_ATTEMPTS):
+
+        def apply(current: Instance, now_ms: int) -> Instance:
+            self._keys.try_settle()
+            return (self._keys.nodes.get(name) or ConsulNode(name, name)).apply_to(current, now_ms)
+
+        async def attempt() -> None:
+            node = self._keys.nodes.get(name)
+            await self._amend(instance.name, apply)
+            if await is_outdated() and self._keys.nodes.get(name) != node:
+                raise ConflictError
+
+        async def is_outdated() -> bool:
             await self._keys.refresh()
-            node = self._keys.nodes.get(name) or ConsulNode(name, name)
             entry = self._registry.catalog.entry(instance.name)
             current = entry.instance if entry is not None else None
-            if node == applied or current is None or node.apply_to(current, 0) is current:
-                return
-            await self._registry.amend(instance.name, node.apply_to)
-            applied = node
-        raise CONTENDED
+            return current is not None and apply(current, 0) is not current
+
+        if await is_outdated():
+            await self._writes.run((_id_key("node state", name, instance.id),), attempt)
+
+    async def _amend(
+        self, name: InstanceName, change: InstanceUpdate, *, is_heartbeat: bool = False
+    ) -> Instance | None:
+        """Changes a service of a current view, and returns it. Returns None if it is gone."""
+        try:
+            entry = await self._registry.amend(
+                name, change, is_heartbeat=is_heartbeat, caught_up=True
+            )
+        except EtcdError as error:
+            if error.code is not Code.NOT_FOUND:
+                raise
+            detach(error)
+            return None
+        return entry.instance
 
     async def sync_with_node(self, instance: Instance) -> None:
         """Applies the current state of its node to a service that an agent registered."""
@@ -401,11 +441,19 @@ class Registrar:
         service does not exist."""
         await self._view.settle()
         check_request = self._inherit(node, service_id, check_request)
+
+        def add(before: Instance) -> Instance:
+            return with_check(before, check_request, self._member.wall_ms())
+
+        async def add_to_service() -> bool:
+            entry = await self.find(node, service_id)
+            if entry is not None and await self._rewrite(entry.name, add) is None:
+                raise ConflictError  # it may just have been renamed
+            return entry is not None
+
         if service_id:
-            async with self._lock(node, service_id):
-                add = partial(self._add_service_check, node, service_id, check_request)
-                if not await self._retry_on_conflict(add):
-                    return False
+            if not await self._writes.run((_id_key("service", node, service_id),), add_to_service):
+                return False
         else:
             definition = check_request.definition
             if definition.ttl_s:
@@ -415,25 +463,14 @@ class Registrar:
                 node,
                 lambda before: (before or ConsulNode(node, node)).with_check(check_request, now_ms),
             )
-        await self._remove_from_others(node, service_id, (check_request,))
+        await self._complete_moves(node, service_id, (check_request,))
         return True
 
-    async def _add_service_check(
-        self, node: str, service_id: str, request: CheckRequest, renewed: set[int]
-    ) -> bool:
-        entry = await self.find(node, service_id)
-        if entry is not None:
-            before = entry.valid_instance
-            await self._put(with_check(before, request, self._member.wall_ms()), before, renewed)
-        return entry is not None
-
-    def _other_owners(
-        self, node: str, service_id: str, check_ids: Collection[str]
-    ) -> list[ConsulNode | CatalogEntry]:
+    def _other_owners(self, node: str, service_id: str, check_ids: Collection[str]) -> list[_Owner]:
         """Returns the owners of these checks other than `service_id`, which is empty for the node.
         Omits those that the client may not change."""
-        owners: dict[bytes, ConsulNode | CatalogEntry] = {
-            instance_key(entry.name): entry
+        owners: dict[bytes, _Owner] = {
+            instance_key(entry.name): entry.valid_instance
             for check_id in check_ids
             for entry in self._view.check_owners(node, check_id)
             if service_id_of(entry.valid_instance) != service_id
@@ -457,28 +494,48 @@ class Registrar:
         definition = request.definition
         if definition.ttl_s or request.probe is not None:
             for owner in self._other_owners(node, service_id, (definition.id,)):
-                for state in _states_of(owner):
-                    if state.definition.id == definition.id:
-                        return request._replace(status=state.status, output=state.output)
+                if (state := _state_of(owner, definition.id)) is not None:
+                    return request._replace(status=state.status, output=state.output)
         return request
 
-    async def _remove_from_others(
+    async def _complete_moves(
         self, node: str, service_id: str, requests: Sequence[CheckRequest]
     ) -> None:
         """Removes checks that were just registered from their previous owners, because a check ID
-        is unique per node."""
+        is unique per node. An update that reached the previous owner after `_inherit` follows its
+        check, unless the check has been updated again since."""
         check_ids = {each.definition.id for each in requests}
         for owner in self._other_owners(node, service_id, check_ids):
-            await self._remove_checks(owner, check_ids, moved=True)
+            last = await self._remove_checks(owner, check_ids, moved=True)
+            for request in requests:
+                state = _state_of(last, request.definition.id)
+                if request.definition.ttl_s and state and state.status != request.status:
+                    await self._view.settle()
+                    now = _state_of(self._owner_of(node, state.definition.id), state.definition.id)
+                    if now is not None and now.status == request.status:
+                        await self.update_check(node, now.definition.id, state.status, state.output)
 
     async def remove_check(self, node: str, check_id: str) -> bool:
         """Removes a node or service check. Removing a maintenance check ends maintenance mode.
         Returns False if the check does not exist."""
-        await self.catch_up()
-        found = await self._with_check(node, check_id)
-        if found is not None:
-            await self._remove_checks(found, (check_id,), moved=False)
+
+        async def attempt() -> bool:
+            await self._view.settle()
+            found = self._owner_of(node, check_id)
+            if found is None:
+                return False
+            if not _state_of(await self._remove_checks(found, (check_id,), moved=False), check_id):
+                raise ConflictError  # it may just have moved
             return True
+
+        # The other checks of its service are restarted.
+        owners = [
+            service_id_of(each.valid_instance) for each in self._view.check_owners(node, check_id)
+        ]
+        with self.keeping_alive(node, owners):
+            await self.catch_up()
+            if await self._writes.run((_id_key("check", node, check_id),), attempt):
+                return True
         stored_node = self._keys.nodes.get(node)
         if check_id == MAINTENANCE and stored_node and stored_node.maintenance is not None:
             await self.set_node_maintenance(node, None)
@@ -494,29 +551,26 @@ class Registrar:
         return False
 
     async def _remove_checks(
-        self, owner: ConsulNode | CatalogEntry, check_ids: Collection[str], *, moved: bool
-    ) -> None:
-        """Removes checks from their owner. Checks that have `moved` keep their leases."""
-        if isinstance(owner, ConsulNode):
+        self, owner: _Owner, check_ids: Collection[str], *, moved: bool
+    ) -> _Owner | None:
+        """Removes checks from their owner, and returns the owner as it was just before. Checks that
+        have `moved` keep their leases."""
 
-            def change(before: ConsulNode | None) -> ConsulNode | None:
-                after = before and reduce(ConsulNode.without_check, check_ids, before)
-                return after if after is not None and after.has_state else None
+        def from_service(before: Instance) -> Instance:
+            defined = [each for each in check_ids if _defines(before, each)]
+            return reduce(without_check, defined, before)
 
-            await self.change_node(owner.name, change)
-            for check_id in () if moved else check_ids:
+        def from_node(before: ConsulNode | None) -> ConsulNode | None:
+            after = before and reduce(ConsulNode.without_check, check_ids, before)
+            return after if after is not None and after.has_state else None
+
+        if isinstance(owner, Instance):
+            return await self._rewrite(owner.name, from_service, check_ids if moved else ())
+        last = await self.change_node(owner.name, from_node)
+        for check_id in () if moved else check_ids:
+            if _state_of(last, check_id):
                 await self._keys.revoke_check(owner.name, check_id)
-            return
-
-        async def remove(renewed: set[int]) -> None:
-            entry = self._registry.catalog.entry(owner.name)
-            before = entry.instance if entry is not None else None
-            if before is not None and any(_defines(before, each) for each in check_ids):
-                after = reduce(without_check, check_ids, before)
-                await self._put(after, before, renewed, check_ids if moved else ())
-
-        async with self._lock(node_of(owner.valid_instance), service_id_of(owner.valid_instance)):
-            await self._retry_on_conflict(remove)
+        return last
 
     async def update_check(
         self, node: str, check_id: str, status: str, output: str, *, store_output: bool = False
@@ -525,11 +579,19 @@ class Registrar:
         cluster. Without `store_output`, only a change of status is written. With it, the update is
         part of a registration, which has caught up."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
-        if not store_output:
-            # The client sends no further update while this member catches up.
-            with self._registry.keeping_alive(self._leases_of(node, check_id), (), PRINCIPAL.get()):
+        attempt = partial(self._update_check, node, check_id, status, output, store_output)
+        with self.keeping_alive(node, (), (check_id,)):
+            if not store_output:
                 await self.catch_up()
-        found = await self._with_check(node, check_id)
+            keys = (_id_key("check", node, check_id),)
+            return await self._writes.run(keys, attempt, concurrent=True)
+
+    async def _update_check(
+        self, node: str, check_id: str, status: str, output: str, store_output: bool
+    ) -> bool:
+        """Makes one attempt, which conflicts if the check leaves its owner in the meantime."""
+        await self._view.settle()
+        found = self._owner_of(node, check_id)
         if found is None:
             return False
         if isinstance(found, ConsulNode):
@@ -537,24 +599,31 @@ class Registrar:
             assert check is not None
             expired = await self._restart_ttl(node, check.definition)
             if check.status != status or store_output or expired:
-                await self.update_node_check(node, check_id, status, output, expired=expired)
+                last = await self.update_node_check(node, check_id, status, output, expired=expired)
+                if last is None or last.check(check_id) is None:
+                    raise ConflictError
             return True
-        instance = found.valid_instance
-        definitions = definitions_of(instance)
+        definitions = definitions_of(found)
         definition = next(each for each in definitions if each.id == check_id)
         if definition.interval:
             return False  # clients cannot update a cluster-run check
-        is_heartbeat = heartbeat_check(instance, definitions) == check_id
+        is_heartbeat = heartbeat_check(found, definitions) == check_id
         expired = not is_heartbeat and await self._restart_ttl(node, definition)
 
+        def has_check(each: Instance | None) -> bool:
+            return each is found or (each is not None and _defines(each, check_id))
+
         def change(each: Instance, now_ms: int) -> Instance:
+            if not has_check(each):
+                return each
             if expired:
                 each = after_check_update(each, check_id, "critical", output, now_ms)
             return after_check_update(
                 each, check_id, status, output, now_ms, store_output=store_output
             )
 
-        await self._registry.amend(found.name, change, is_heartbeat=is_heartbeat, caught_up=True)
+        if not has_check(await self._amend(found.name, change, is_heartbeat=is_heartbeat)):
+            raise ConflictError
         return True
 
     def _leases_of(self, node: str, check_id: str) -> list[int]:
@@ -576,8 +645,9 @@ class Registrar:
 
     async def update_node_check(
         self, node: str, check_id: str, status: str, output: str, *, expired: bool = False
-    ) -> None:
-        """Applies an update of a node-level check, whose TTL may have `expired` before."""
+    ) -> ConsulNode | None:
+        """Applies an update of a node-level check, whose TTL may have `expired` before. Returns the
+        record that it replaced."""
         now_ms = self._member.wall_ms()
 
         def change(before: ConsulNode | None) -> ConsulNode | None:
@@ -585,13 +655,19 @@ class Registrar:
                 before = before.after_check_update(check_id, "critical", output, now_ms)
             return before and before.after_check_update(check_id, status, output, now_ms)
 
-        await self.change_node(node, change)
+        return await self.change_node(node, change)
 
 
-def _states_of(owner: ConsulNode | CatalogEntry) -> list[CheckState]:
-    if isinstance(owner, ConsulNode):
-        return owner.check_states()
-    return checks_of(owner.valid_instance)
+def _id_key(kind: str, node: str, id_: str) -> bytes:
+    """Returns the name of the write queue for a service ID or check ID. It is not a stored key."""
+    return f"\0{kind}\0{node}\0{id_}".encode(errors="surrogatepass")
+
+
+def _state_of(owner: _Owner | None, check_id: str) -> CheckState | None:
+    if owner is None:
+        return None
+    states = owner.check_states() if isinstance(owner, ConsulNode) else checks_of(owner)
+    return next((each for each in states if each.definition.id == check_id), None)
 
 
 def _defines(instance: Instance, check_id: str) -> bool:

@@ -35,12 +35,13 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.consul import node_of
 from kvstore.model.consul_keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
 from kvstore.model.instances import Instance, Reason
-from kvstore.model.names import ValidationError
+from kvstore.model.names import ValidationError, instance_key
 from kvstore.model.prepared_queries import stored_query
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.registry.errors import CONTENDED, NO_CHECKERS
+from kvstore.registry.errors import NO_CHECKERS
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.replacement import remove_entry, replace_entry, stored_value
+from kvstore.registry.write_path import ConflictError
 
 __all__ = ("Records", "Restore")
 
@@ -66,6 +67,7 @@ class Restore:
     def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
         self._node = context.node
         self._catalog = context.registry.catalog
+        self._writes = context.registry.writes
         self._node_keys = node_keys
         self._prefixes = {**PREFIXES, KEY: context.consul_kv_prefix.encode()}
         self._revision = 0
@@ -180,7 +182,8 @@ class Restore:
 
     async def _write_service(self, change: _Change) -> None:
         saved = instance_in(change.record)
-        for _ in range(limits.CHANGE_ATTEMPTS):
+
+        async def attempt() -> None:
             entry = self._catalog.entry(saved.name)
             if entry is not None and not is_consul_registration(entry.instance):
                 self.skipped += not change.delete
@@ -193,9 +196,10 @@ class Restore:
             else:
                 return
             await self._catalog.catch_up()
-            if written:
-                return
-        raise CONTENDED
+            if not written:
+                raise ConflictError
+
+        await self._writes.run((instance_key(saved.name),), attempt)
 
     async def _restart_service_ttls(self, instance: Instance) -> None:
         """Restarts the TTL checks that have a lease of their own."""

@@ -120,13 +120,14 @@ class Leases:
 
     @asynccontextmanager
     async def granted(self, ttl_s: int) -> AsyncIterator[int]:
-        """Grants a lease for the writes in the block, and revokes it if the block fails."""
+        """Grants a lease for the writes in the block, and revokes it if the block fails. Until
+        then the client cannot renew it, so it is kept alive."""
         lease = self._node.new_lease_id()
         try:
-            await submit(
-                self._node, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl_s)
-            )
-            yield lease
+            with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+                request = LeaseGrantRequest(ID=lease, TTL=ttl_s)
+                await submit(self._node, CommandKind.LEASE_GRANT, request)
+                yield lease
         except BaseException:  # includes cancellation when the client disconnects
             with suppress(EtcdError):
                 await self.revoke(lease)

@@ -27,8 +27,10 @@ from kvstore.frontends.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.names import instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog import CatalogEntry
 
 __all__ = ("CatalogOperations", "TxnEndpoint", "read_operations")
 
@@ -181,6 +183,18 @@ class CatalogOperations:
     def only_reads(self) -> bool:
         """Whether all the operations are reads."""
         return all(each.verb == GET for _, each in self._operations)
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The keys of the nodes and services that the operations name."""
+        entries: list[CatalogEntry | None] = []
+        for _, each in self._operations:
+            service_id = each.id if each.kind == "Service" else each.fields.get("ServiceID", "")
+            entries += (
+                self._view.find(each.node, service_id),
+                self._view.find_by_check(each.node, each.id),
+            )
+        return [*map(node_key, self._nodes), *(instance_key(each.name) for each in entries if each)]
 
     async def evaluate(self, *, linearizable: bool) -> TxnRequest:
         """Evaluates the operations and returns their conditions and writes."""

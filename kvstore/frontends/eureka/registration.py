@@ -44,12 +44,19 @@ class WriteEndpoints:
         if is_wildcard(host):
             raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(host))
         name = requested.name
-        await self._catch_up(name)
-        if _is_outdated(requested, self._stored(name)) and await self._heartbeat(
-            name, await self._authorize(name)
-        ):
-            return empty(NO_CONTENT)
-        await self._registry.register(requested, portless=True, caught_up=True)
+
+        async def attempt() -> None:
+            revision = self._registry.catalog.revision_of(name)
+            is_outdated = _is_outdated(requested, self._stored(name))
+            if is_outdated and await self._heartbeat(name, await self._authorize(name)):
+                return
+            await self._registry.register(
+                requested, portless=True, caught_up=True, only_at=revision
+            )
+
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+            await self._registry.catch_up()
+            await self._registry.writes.run((instance_key(name),), attempt)
         return empty(NO_CONTENT)
 
     async def renew(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
@@ -138,7 +145,7 @@ class WriteEndpoints:
         """
         name = instance_name(app, id_)
         hint = req.status()
-        await self._registry.catch_up()
+        await self._catch_up(name)
         instance = self._stored(name)
         if instance is not None and instance.override is not None:
             if hint is None and "eureka" in instance.extra:

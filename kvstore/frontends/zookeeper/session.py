@@ -59,6 +59,7 @@ from kvstore.store.statemachine.znodes import (
     Identity,
     Operation,
     Outcome,
+    SessionRecord,
     TreeView,
     ZnodeError,
     close_session_payload,
@@ -143,10 +144,15 @@ class Session(Pipeline):
 
     def connect(self, request: ConnectRequest) -> None:
         """Starts the handshake."""
-        if self._host.serving:
-            self._spawn(self._handshake(request))
-        else:
+        if not self._host.serving:
             self.close("this member is not serving")
+        elif (
+            request.session_id and self._node.running.core.jobs.paused and not self._node.is_leader
+        ):
+            # The password cannot be checked now, so the session could expire while it waits.
+            self.close("this member is replacing its store")
+        else:
+            self._spawn(self._handshake(request))
 
     def logged_in(self) -> None:
         """Takes over the session now, because the client's next request may be far away."""
@@ -190,9 +196,7 @@ class Session(Pipeline):
             math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S), node.machine.config.min_lease_ttl_s
         )
         if request.session_id:
-            record = await tree.read(
-                lambda view: view.session(request.session_id), linearizable=True
-            )
+            record = await self._find_session(request)
             if record is None and request.session_id in node.machine.leases:
                 # Reporting an expiry would make the client continue on a different tree.
                 reason = (
@@ -235,6 +239,19 @@ class Session(Pipeline):
             self._take_over(accept)
         else:
             self._complete(accept)
+
+    async def _find_session(self, request: ConnectRequest) -> SessionRecord | None:
+        """Returns the current record of a session that a client resumes. If the local record shows
+        that the client owns it, keeps the session alive while this member catches up."""
+
+        def find(view: TreeView) -> SessionRecord | None:
+            return view.session(request.session_id)
+
+        local = await self._tree.read(find)
+        owns = local is not None and hmac.compare_digest(local.secret, _secret(request.password))
+        leases = [request.session_id] if owns and self.client.may_read else []
+        with self._node.renewals.keeping_alive(leases, MEMBER):
+            return await self._tree.read(find, linearizable=True)
 
     def _take_over(self, then: Callable[[], None]) -> None:
         """Opens the session or moves it to this connection."""

@@ -5,25 +5,32 @@ A defragmentation, a snapshot install and a large delete all keep a member from 
 
 import asyncio
 import contextlib
+from functools import partial
+from itertools import count, cycle
 
 import pytest
+from aiohttp import web
 
 from kvstore.errors import EtcdError
 from kvstore.frontends.consul import app as consul
 from kvstore.frontends.eureka import app as eureka
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.ui.mount import WebUiMount
 from kvstore.pb import registry_pb2, rpc_pb2
-from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
+from tests.support import zookeeper_frames as zk
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
 from tests.unit.frontends.consul.api import json_of
-from tests.unit.registry.cluster import Observer, payment, register
+from tests.unit.frontends.zookeeper.sessions import FakeClient, serving
+from tests.unit.registry.cluster import Observer, lagging
+from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 STALL_S = 25
 """Longer than the request timeout, and than the 20 s of the shortest Consul session."""
+SESSION_S = 20
 LEASE = 7
 DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 
@@ -42,6 +49,14 @@ class Client:
 
     async def http(self, method, path, body=None):
         return await self._opened.request(method, path, json=body, **self._options)
+
+    async def put(self, path, body=None):
+        return await self.http("PUT", f"/v1/{path}", body)
+
+    async def registry(self, method, **fields):
+        request = getattr(registry_pb2, f"{method}Request")(**fields)
+        path = f"/{registry_pb2.DESCRIPTOR.package}.Registry/{method}"
+        return await self.calls.call(path, request, self.caller)
 
     async def grant(self):
         grant = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=2)
@@ -80,45 +95,159 @@ async def stall(stalled, leader, renewals, seconds=STALL_S):
     await asyncio.wait(tasks)
 
 
+# Each of these functions registers one object per kind of heartbeat, and returns functions that
+# send these heartbeats through a `Client`. Some change a field each time, and so need a write.
+
+
 async def consul_renewals(client):
-    session = json_of(await client.http("PUT", "/v1/session/create", {"TTL": "10s"}))["ID"]
-    checks = [{"CheckID": name, "TTL": "2s", "Status": "passing"} for name in "ab"]
-    service = {"Name": "web", "Address": "10.0.0.1", "Port": 80, "Checks": checks}
-    assert (await client.http("PUT", "/v1/agent/service/register", service)).status == 200
-    node_check = {"Name": "c", "TTL": "2s", "Status": "passing"}
-    assert (await client.http("PUT", "/v1/agent/check/register", node_check)).status == 200
-    paths = [f"/v1/session/renew/{session}", *(f"/v1/agent/check/pass/{name}" for name in "abc")]
-    return [lambda path=path: client.http("PUT", path) for path in paths]
+    def ttl(name):
+        return {"Name": name, "TTL": "2s", "Status": "passing"}
+
+    def service(name, **fields):
+        body = {
+            "Name": name,
+            "Checks": [{**ttl(name), "CheckID": name + each} for each in "12"],
+            **fields,
+        }
+        return "agent/service/register", body
+
+    node = {"Node": "127.0.0.1", "SkipNodeUpdate": True}
+    names = "passes", "flaps", "again", "changes", "catalog", "external", "adds", "removes"
+    session = json_of(await client.put("session/create", {"TTL": "10s"}))["ID"]
+    for request in (*map(service, names), *(("agent/check/register", ttl(n)) for n in "abc")):
+        assert (await client.put(*request)).status == 200
+    numbers, verbs = count(), {name: cycle(("warn", "pass")) for name in ("flaps1", "flaps2", "b")}
+    external = {**node, "Check": {"Name": "e", "ServiceID": "external", "Status": "passing"}}
+
+    async def add_and_remove(sender):
+        if (await sender.put("agent/check/deregister/extra")).status == 200:
+            await sender.put(
+                "agent/check/register", {**ttl("extra"), "TTL": "1h", "ServiceID": "removes"}
+            )
+
+    await client.put("agent/check/register", {**ttl("extra"), "TTL": "1h", "ServiceID": "removes"})
+    return [
+        lambda c: c.put(f"session/renew/{session}"),
+        *(lambda c, n=n: c.put(f"agent/check/pass/{n}") for n in ("passes1", "passes2", "a")),
+        *(lambda c, n=n: c.put(f"agent/check/{next(verbs[n])}/{n}") for n in verbs),
+        lambda c: c.put(*service("again")),
+        lambda c: c.put(*service("changes", Tags=[str(next(numbers))])),
+        lambda c: c.put("catalog/register", {**node, "Service": {"Service": "catalog"}}),
+        lambda c: c.put("catalog/register", external),
+        lambda c: c.put("agent/check/register", {**ttl("adds2"), "ServiceID": "adds"}),
+        lambda c: c.put("agent/check/register", ttl("c")),
+        add_and_remove,
+    ]
 
 
 async def eureka_renewals(client):
-    instance = {
-        "instanceId": "a",
-        "app": "SHOP",
-        "hostName": "10.0.0.1",
-        "ipAddr": "10.0.0.1",
-        "port": {"$": 80, "@enabled": "true"},
-        "dataCenterInfo": {"@class": DATA_CENTER, "name": "MyOwn"},
-        "leaseInfo": {"durationInSecs": 2},
-        "status": "UP",
-    }
-    assert (await client.http("POST", "/eureka/apps/SHOP", {"instance": instance})).status == 204
-    again = {"instance": {**instance, "instanceId": "b"}}
-    assert (await client.http("POST", "/eureka/apps/SHOP", again)).status == 204
+    def register(sender, name, dirty=5):
+        instance = {
+            "instanceId": name,
+            "app": "SHOP",
+            "hostName": "10.0.0.1",
+            "ipAddr": "10.0.0.1",
+            "dataCenterInfo": {"@class": DATA_CENTER, "name": "MyOwn"},
+            "leaseInfo": {"durationInSecs": 2},
+            "lastDirtyTimestamp": dirty,
+            "status": "UP",
+        }
+        return sender.http("POST", "/eureka/apps/SHOP", {"instance": instance})
+
+    async def override_and_release(sender):
+        path = "/eureka/apps/SHOP/released/status?value="
+        if (await sender.http("DELETE", path + "UP")).status == 200:
+            await sender.http("PUT", path + "DOWN")
+
+    for name in ("beats", "again", "changes", "outdated", "released"):
+        assert (await register(client, name)).status == 204
+    await client.http("PUT", "/eureka/apps/SHOP/released/status?value=DOWN")
+    numbers = count(6)
     return [
-        lambda: client.http("PUT", "/eureka/apps/SHOP/a"),
-        lambda: client.http("POST", "/eureka/apps/SHOP", again),
+        lambda c: c.http("PUT", "/eureka/apps/SHOP/beats"),
+        lambda c: register(c, "again"),
+        lambda c: register(c, "changes", next(numbers)),
+        lambda c: register(c, "outdated", 1),
+        override_and_release,
     ]
+
+
+async def native_renewals(client):
+    """The registry's gRPC and HTTP APIs, and etcd's keep-alive."""
+    path = "/api/v1/services/web/instances"
+
+    def name(id_):
+        return {"namespace": "default", "service": "web", "id": id_}
+
+    def register(sender, id_, version=""):
+        instance = {"name": name(id_), "address": "10.0.0.1:80", "ttl_s": 2, "version": version}
+        return sender.registry("Register", instance=instance)
+
+    def post(sender, id_, version=""):
+        body = {"id": id_, "address": "10.0.0.1:80", "ttl_s": 2, "version": version}
+        return sender.http("POST", path, body)
+
+    await client.grant()
+    lease = (await register(client, "lease")).instance.lease
+    for id_ in ("name", "again", "changes", "reports", "flaps"):
+        await register(client, id_)
+        assert (await post(client, f"http-{id_}")).status == 201
+    numbers = map(str, count())
+    statuses, texts = cycle((registry_pb2.DEGRADED, registry_pb2.UP)), cycle(("DEGRADED", "UP"))
+    return [
+        lambda c: c.keep_alive(),
+        lambda c: c.registry("Heartbeat", leases=[lease]),
+        lambda c: c.registry("Heartbeat", instances=[name("name")]),
+        lambda c: register(c, "again"),
+        lambda c: register(c, "changes", next(numbers)),
+        lambda c: c.registry("SetStatus", name=name("reports"), reported=registry_pb2.UP),
+        lambda c: c.registry("SetStatus", name=name("flaps"), reported=next(statuses)),
+        lambda c: c.http("PUT", f"{path}/http-name/heartbeat"),
+        lambda c: post(c, "http-again"),
+        lambda c: post(c, "http-changes", next(numbers)),
+        lambda c: c.http("POST", f"{path}/http-reports/status", {"reported": "UP"}),
+        lambda c: c.http("POST", f"{path}/http-flaps/status", {"reported": next(texts)}),
+    ]
+
+
+def make_native_app(context):
+    app = web.Application()
+    for path, handler in WebUiMount(context).handlers:
+        app.router.add_route("*", path, handler)
+    return app
+
+
+every_api = pytest.mark.parametrize(
+    ("make_app", "prepare"),
+    [
+        pytest.param(consul.make_app, consul_renewals, id="consul"),
+        pytest.param(eureka.make_app, eureka_renewals, id="eureka"),
+        pytest.param(make_native_app, native_renewals, id="native"),
+    ],
+)
+
+
+def unexpired(registry):
+    """Returns the leases that have not expired or missed a heartbeat, and have a short TTL."""
+    leases = registry.node.machine.leases
+    entries = {each: registry.catalog.on_lease(each) for each in leases}
+    return {
+        lease
+        for lease, entry in entries.items()
+        if (leases[lease].ttl_s < 3600 if entry is None else not is_expired(entry))
+    }
+
+
+def is_expired(entry):
+    return entry is None or entry.instance.silent or entry.instance.stale
 
 
 @pytest.mark.parametrize("authenticated", [False, True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize(
-    ("app", "http_renewals"), [(consul, consul_renewals), (eureka, eureka_renewals)]
-)
+@every_api
 @on_leaping_loop
-async def test_nothing_expires(tmp_path, app, http_renewals, role, authenticated):
-    async with http_frontends(tmp_path, app.make_app, "a", "b", "c") as opened:
+async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated):
+    async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
         leader = await opened.world.leader()
         stalled = (await getattr(opened.world, role)()).node
         token = ""
@@ -127,24 +256,105 @@ async def test_nothing_expires(tmp_path, app, http_renewals, role, authenticated
             await users.enable()
             token = await users.token("root")
         client = Client(opened, stalled.config.name, token)
-        renewals = await http_renewals(client)
-        await client.grant()
-        instance_leases = await register(leader.node, payment(1, ttl_s=2))
-        heartbeat = registry_pb2.HeartbeatRequest(leases=instance_leases)
-        path = f"/{registry_pb2.DESCRIPTOR.package}.Registry/Heartbeat"
-        renewals += [client.keep_alive, lambda: client.calls.call(path, heartbeat, client.caller)]
-        registry = opened.world.registries[stalled.config.name].service
-        renewals.append(lambda: registry.register(payment(2, ttl_s=2)))
-        PRINCIPAL.set(MEMBER)
-        await renewals[-1]()
-        await stalled.linearize()
-        leases = set(stalled.machine.leases)
+        renewals = [partial(each, client) for each in await prepare(client)]
+        await leader.catalog.catch_up()
+        leases = unexpired(leader)
         changes = Observer(leader, None)
 
         await stall(stalled, leader.node, renewals)
 
-        assert set(leader.node.machine.leases) == leases
-        assert changes.events() == []
+        assert [delta.name.id for _, delta in changes.deltas if is_expired(delta.after)] == []
+        assert unexpired(leader) == leases
+
+
+@pytest.mark.parametrize("sender", ["dead", "unauthorized"])
+@every_api
+@on_leaping_loop
+async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sender):
+    """The owner dies during one more heartbeat, or another user keeps sending its heartbeats."""
+    async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
+        leader, stalled = await opened.world.leader(), (await opened.world.follower()).node
+        users = Users(opened)
+        await users.add("guest", b"guest/")
+        await users.enable()
+        name = stalled.config.name
+        guest, owner = [Client(opened, name, await users.token(each)) for each in ("guest", "root")]
+        renewals = await prepare(owner)
+        await leader.catalog.catch_up()
+        leases = unexpired(leader)
+
+        async def send(renew):
+            if sender == "unauthorized":
+                await renew(guest)
+                return
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(renew(owner), 1)
+            await asyncio.Future()
+
+        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + SESSION_S + 2
+        senders = [partial(send, each) for each in renewals]
+        stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 1))
+        await asyncio.sleep(last_s)
+        assert leases
+        assert unexpired(leader) == set()
+        await stalling
+
+
+@on_leaping_loop
+async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
+    async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
+        leader, follower = await opened.world.leader(), await opened.world.follower()
+        client = Client(opened, follower.node.config.name, "")
+        instance = {"name": {"service": "web", "id": "new"}, "address": "10.0.0.1:80", "ttl_s": 2}
+        changes = Observer(leader, None)
+        async with lagging(follower):
+            registration = asyncio.create_task(client.registry("Register", instance=instance))
+            await asyncio.sleep(4)
+        await registration
+        assert changes.events() == ["registered"]
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+@on_leaping_loop
+async def test_zookeeper_sessions_survive(tmp_path, position):
+    async with serving(tmp_path, "a", "b", "c") as (_, servers):
+        server, leader = servers[position], servers[0].tree.node
+        requests = zk.PING, zk.get_data("/"), zk.sync("/"), zk.set_data("/", b"x")
+        clients = [await FakeClient(server).connect(4000) for _ in requests]
+        dead = await FakeClient(server).connect(4000)
+
+        async def send(number):
+            """Moves to another member when the connection closes, as clients do."""
+            client = clients[number]
+            if client.closed:
+                await FakeClient(server).connect(4000, client.connected)
+                clients[number] = await FakeClient(servers[2]).connect(4000, client.connected)
+            else:
+                client.pipeline(requests[number])
+
+        await stall(server.tree.node, leader, [partial(send, n) for n in range(len(requests))], 6)
+        assert set(leader.machine.leases) >= {each.connected.session for each in clients}
+        await until(lambda: dead.connected.session not in leader.machine.leases, 4)
+
+
+@pytest.mark.parametrize("owner", [True, False])
+@on_leaping_loop
+async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
+    async with serving(tmp_path, "a", "b", "c") as (_, (first, second, _)):
+        leader, behind = first.tree.node, second.tree.node
+        client = await FakeClient(first).connect(4000)
+        await behind.linearize()
+        applier = behind.running.core.applier
+        applier.pause()
+        await FakeClient(first).connect(40_000)
+        client.session.connection_lost()
+        session = client.connected if owner else client.connected._replace(password=bytes(16))
+        await asyncio.sleep(2)
+        resuming = asyncio.create_task(FakeClient(second).connect(4000, session))
+        await asyncio.sleep(4.5)
+        assert (session.session in leader.machine.leases) == owner
+        applier.replace(applier.machine)
+        assert ((await resuming).connected == session) == owner
 
 
 @on_leaping_loop

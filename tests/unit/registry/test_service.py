@@ -186,7 +186,7 @@ async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
             *(service.override(ONE, states[i % 3]) for i in range(4)), return_exceptions=True
         )
         for result in results:
-            assert not isinstance(result, EtcdError) or result.code is Code.ABORTED
+            assert not isinstance(result, Exception)
 
 
 @on_leaping_loop

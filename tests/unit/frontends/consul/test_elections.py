@@ -2,35 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import count
 from pathlib import Path
-from typing import Any
 
-import pytest
-
-from kvstore.errors import LEADER_CHANGED
-from kvstore.frontends.consul.kv_store import KeyStore
-from tests.unit.frontends.consul.api import serving
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.frontends.consul.api import json_of, serving
+from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_loop
-async def test_only_reads_are_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(method: str, times: int) -> None:
-        original = getattr(KeyStore, method)
-        errors = [LEADER_CHANGED] * times
-
-        async def interrupted(*arguments: Any, **options: Any) -> Any:
-            if errors:
-                raise errors.pop()
-            return await original(*arguments, **options)
-
-        monkeypatch.setattr(KeyStore, method, interrupted)
-
-    async with serving(tmp_path) as api:
+@on_leaping_loop
+async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        world = api.opened.world
+        await api.register("web", Check={"TTL": "1h"})
+        session = json_of(await api.request("PUT", "session/create", {"TTL": "1h"}))["ID"]
         await api.put("kv/key", b"1")
-        interrupt("change", 1)
-        assert await api.rejected("kv/key", b"2") == (500, LEADER_CHANGED.message)
-        interrupt("key", 3)
-        assert await api.get("kv/key?raw") == 1
-        interrupt("key", 4)
-        assert await api.rejected("kv/key", method="GET") == (500, LEADER_CHANGED.message)
+        numbers = count()
+        requests = [
+            lambda: api.put("agent/check/pass/service:web"),
+            lambda: api.register("db", Port=next(numbers)),
+            lambda: api.put(f"session/renew/{session}"),
+            lambda: api.put(f"kv/lock?acquire={session}"),
+            lambda: api.get("kv/key"),
+            lambda: api.get("kv/?recurse"),
+        ]
+
+        async def transfer() -> None:
+            for name in "bac" * 3:
+                await world.nodes.have_lead(world.registries[name].node)
+
+        transfers = asyncio.create_task(transfer())
+
+        async def repeat(number: int) -> None:
+            while not transfers.done():
+                await requests[number]()
+
+        await asyncio.gather(transfers, *map(repeat, range(len(requests))))

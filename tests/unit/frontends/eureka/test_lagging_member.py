@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -44,3 +45,16 @@ async def test_writes_are_based_on_the_current_state(tmp_path: Path) -> None:
         async with lagging(follower):
             await register(ahead, "renewed", leaseInfo={"durationInSecs": 80})
         assert await client.put("apps/PAY/renewed", member=behind) == 200
+
+
+@on_leaping_loop
+async def test_the_newest_of_overlapping_registrations_wins(tmp_path: Path) -> None:
+    async with eureka(tmp_path, "a", "b", "c") as client:
+        for host, members in {"one": "aaa", "three": "abc", "reversed": "cba"}.items():
+            records = [record(host=host, lastDirtyTimestamp=n) for n in range(900, 0, -100)]
+            responses = await asyncio.gather(
+                *(client.post(each, member=members[n % 3]) for n, each in enumerate(records))
+            )
+            assert {each.status for each in responses} == {204}
+            await client.frontends.world.registries["a"].catalog.catch_up()
+            assert (await client.instance(f"PAY/{host}"))["lastDirtyTimestamp"] == "900"
