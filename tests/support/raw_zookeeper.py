@@ -21,14 +21,16 @@ def four_letters(port: int, command: str) -> str:
 
 
 class RawZooKeeper:
-    """A new session. Methods raise ConnectionError once the server has closed the connection."""
+    """A new or resumed session. Methods raise ConnectionError once the server has disconnected."""
 
-    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self, port: int, tls: ssl.SSLContext | None = None, resume: frames.Connected | None = None
+    ) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), within_s(15))
         try:
             if tls is not None:
                 self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1")
-            self.socket.sendall(frames.connect(40_000))
+            self.socket.sendall(frames.connect(40_000, *(resume[1:] if resume else ())))
             self.session = frames.Connected.parse(self._frame())
         except OSError:
             self.socket.close()

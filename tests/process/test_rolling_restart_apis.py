@@ -1,0 +1,243 @@
+"""A rolling restart under load through every API.
+
+No request fails on a member that stays up, and sessions, locks and instances survive. The clients
+do not retry, except where etcd's clients must: after "leader changed" in a gRPC read.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import dns.message
+import dns.query
+import grpc
+import pytest
+
+from kvstore.errors import LEADER_CHANGED
+from kvstore.pb import registry_pb2, rpc_pb2
+from tests.support import zookeeper_frames as zk
+from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.rpc import Rpc
+from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.time_limits import until, within_s
+from tests.support.traffic import leader_of
+from tests.support.writers import ELECTION_S
+from tests.unit.frontends.eureka.eureka import record
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+
+LISTENERS = ("consul", "eureka", "zookeeper", "dns")
+TTL_S = 20
+TIMEOUT_S = within_s(3)
+
+
+class Application:
+    """Keeps one object of each API alive. Each `use_*` method creates its objects on first use, and
+    then sends one round of requests to the current member."""
+
+    def __init__(self, ports: dict[str, dict[str, int]]) -> None:
+        self.rounds: Counter[str] = Counter()
+        self._all_ports = ports
+        self._numbers = count(1)
+        self._lease = 0
+        self._session = ""
+        self._instance_lease = 0
+        self._zookeeper_session: zk.Connected | None = None
+
+    @contextmanager
+    def using(self, server: Server) -> Iterator[None]:
+        """Sends requests to this member, from before the block until after it."""
+        self._server, self._ports = server, self._all_ports[server.name]
+        uses = [getattr(self, name) for name in dir(self) if name.startswith("use_")]
+        over = threading.Event()
+        failures: list[str] = []
+
+        def repeat(use: Callable[[], None]) -> None:
+            while not over.wait(0.01):
+                try:
+                    use()
+                except Exception as error:
+                    failures.append(f"{use.__name__} at {server.name}: {error!r}")
+                self.rounds[use.__name__] += 1
+
+        def wait_for_a_round() -> None:
+            before = self.rounds.copy()
+            until(lambda: all(self.rounds[u.__name__] > before[u.__name__] + 1 for u in uses))
+            assert not failures, "\n".join(failures[:10])
+
+        with ExitStack() as stack:
+            self._rpc = stack.enter_context(Rpc(server.endpoint, TIMEOUT_S))
+            self._zookeeper = stack.enter_context(
+                RawZooKeeper(self._ports["zookeeper"], resume=self._zookeeper_session)
+            )
+            for use in uses:
+                thread = threading.Thread(target=repeat, args=(use,))
+                thread.start()
+                stack.callback(thread.join)
+            stack.callback(over.set)
+            wait_for_a_round()
+            yield
+            wait_for_a_round()
+
+    def _http(self, port: int, method: str, path: str, body: Any = None) -> Any:
+        headers = {"Content-Type": "application/json", "Accept": "application/json"}
+        with closing(http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S)) as connection:
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            text = response.read()
+        assert response.status < 300, (method, path, response.status, text)
+        return json.loads(text) if text else None
+
+    def use_etcd_grpc(self) -> None:
+        rpc = self._rpc
+        if not self._lease:
+            self._lease = rpc.call("Lease", "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=TTL_S)).ID
+        rpc.put("grpc", lease=self._lease)
+        keep_alive = rpc.channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=self._lease).SerializeToString()
+        (response,) = keep_alive(iter([request]), timeout=TIMEOUT_S)
+        assert rpc_pb2.LeaseKeepAliveResponse.FromString(response).TTL == TTL_S
+        for _ in range(3):
+            try:
+                (stored,) = rpc.range("grpc").kvs
+                break
+            except grpc.RpcError as error:
+                if error.details() != LEADER_CHANGED.message:
+                    raise
+        assert stored.version == self.rounds["use_etcd_grpc"] + 1
+
+    def use_etcd_json(self) -> None:
+        def post(path: str, **body: Any) -> Any:
+            return self._http(self._server.client_port, "POST", f"/v3/{path}", body)
+
+        done = self.rounds["use_etcd_json"]
+        if not done:
+            post("lease/grant", ID=7, TTL=TTL_S)
+        post("kv/put", key="anNvbg==", lease=7)
+        assert post("kv/range", key="anNvbg==")["kvs"][0]["version"] == str(done + 1)
+        assert post("lease/keepalive", ID=7)["result"]["TTL"] == str(TTL_S)
+        assert post("lease/timetolive", ID=7)["grantedTTL"] == str(TTL_S)
+
+    def use_registry_grpc(self) -> None:
+        def call(method: str, **fields: Any) -> Any:
+            stub = self._rpc.channel.unary_unary(f"/kvstore.registry.v1.Registry/{method}")
+            request = getattr(registry_pb2, f"{method}Request")(**fields).SerializeToString()
+            response = stub(request, timeout=TIMEOUT_S)
+            return getattr(registry_pb2, f"{method}Response").FromString(response)
+
+        name = {"service": "grpc", "id": "a"}
+        instance = {"name": name, "address": "10.0.0.1:80", "ttl_s": TTL_S}
+        lease = call("Register", instance=instance).instance.lease
+        self._instance_lease = self._instance_lease or lease
+        assert call("Heartbeat", leases=[self._instance_lease]).ttl_s == [TTL_S]
+        call("SetStatus", name=name, reported=registry_pb2.DEGRADED)
+        assert call("GetInstances", service={"service": "grpc"}, linearizable=True).instances
+
+    def use_http_api(self) -> None:
+        def call(method: str, path: str, body: Any = None) -> Any:
+            return self._http(self._server.client_port, method, f"/api/v1/{path}", body)
+
+        instances = "services/http/instances"
+        created = call("POST", instances, {"id": "a", "address": "10.0.0.1:80", "ttl_s": TTL_S})
+        assert created["created"] == (not self.rounds["use_http_api"])
+        call("PUT", f"{instances}/a/heartbeat")
+        call("POST", f"{instances}/a/status", {"reported": "DEGRADED"})
+        call("POST", instances, {"id": "b", "address": "10.0.0.2:80", "lasting": True})
+        assert call("DELETE", f"{instances}/b")["existed"]
+        call("PUT", "keys/http", "value")
+        call("GET", "keys")
+
+    def _consul(self, method: str, path: str, body: Any = None) -> Any:
+        return self._http(self._ports["consul"], method, f"/v1/{path}", body)
+
+    def use_consul_catalog(self) -> None:
+        checks = [{"CheckID": each, "TTL": f"{TTL_S}s", "Status": "passing"} for each in "ab"]
+        self._consul("PUT", "agent/service/register", {"Name": "consul", "Checks": checks})
+        for path in ("pass/a", "warn/b", "pass/b"):
+            self._consul("PUT", f"agent/check/{path}")
+        service = {"Service": "external", "Port": next(self._numbers)}
+        self._consul(
+            "PUT", "catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": service}
+        )
+        self._consul("PUT", "catalog/deregister", {"Node": "n"})
+        assert self._consul("GET", "health/service/consul?passing&consistent")
+
+    def use_consul_kv(self) -> None:
+        if not self._session:
+            self._session = self._consul("PUT", "session/create", {"TTL": f"{TTL_S}s"})["ID"]
+        self._consul("PUT", f"session/renew/{self._session}")
+        assert self._consul("PUT", f"kv/lock?acquire={self._session}", 1) is True
+        (lock,) = self._consul("GET", "kv/lock")
+        assert (lock["Session"], lock["LockIndex"]) == (self._session, 1)
+        check = {"Verb": "check-index", "Key": "lock", "Index": lock["ModifyIndex"]}
+        self._consul("PUT", "txn", [{"KV": check}, {"KV": {"Verb": "set", "Key": "other"}}])
+        self._consul("PUT", "session/destroy/" + self._consul("PUT", "session/create")["ID"])
+
+    def use_eureka(self) -> None:
+        def call(method: str, path: str, body: Any = None) -> Any:
+            return self._http(self._ports["eureka"], method, f"/eureka/apps/PAY{path}", body)
+
+        if self.rounds["use_eureka"]:
+            call("PUT", "/h1")
+        lease = {"durationInSecs": TTL_S}
+        instance = record(status="UP", leaseInfo=lease, lastDirtyTimestamp=next(self._numbers))
+        call("POST", "", {"instance": instance})
+        call("PUT", "/h1/status?value=OUT_OF_SERVICE")
+        call("DELETE", "/h1/status?value=UP")
+        assert call("GET", "/h1")["instance"]["status"] == "UP"
+
+    def use_zookeeper(self) -> None:
+        client = self._zookeeper
+        if self._zookeeper_session is None:
+            self._zookeeper_session = client.session
+            assert not client.call(zk.create("/lock", flags=zk.EPHEMERAL)).error
+        assert client.session == self._zookeeper_session
+        write = zk.set_data("/lock", b"", version=self.rounds["use_zookeeper"])
+        for request in (write, zk.sync("/"), zk.get_data("/lock"), zk.PING):
+            assert not client.call(request).error
+
+    def use_dns(self) -> None:
+        registered = self.rounds["use_registry_grpc"]
+        query = dns.message.make_query("grpc.default.svc.kv.local", "A")
+        response = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, self._ports["dns"])
+        assert response.answer or not registered
+
+
+def is_serving(zookeeper_port: int) -> bool:
+    try:
+        with RawZooKeeper(zookeeper_port) as client:
+            return not client.call(zk.CLOSE).error
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize("restarts", [3, pytest.param(30, marks=pytest.mark.slow)])
+def test_no_request_fails_and_sessions_survive(tmp_path: Path, restarts: int) -> None:
+    cluster = make_cluster(tmp_path, size=3, extra=(f"--election-timeout={1000 * ELECTION_S}",))
+    free = iter(free_ports(3 * len(LISTENERS)))
+    ports = {each.name: {api: next(free) for api in LISTENERS} for each in cluster.servers}
+    for server in cluster.servers:
+        server.extra += tuple(
+            f"--listen-{api}=127.0.0.1:{port}" for api, port in ports[server.name].items()
+        )
+    application = Application(ports)
+    with cluster:
+        for number in range(restarts):
+            leader = leader_of(cluster)
+            followers = [each for each in cluster.servers if each is not leader]
+            # The leader restarts, watched from each follower, and then a follower does.
+            restarted = followers[0] if number % 3 == 2 else leader
+            used = leader if number % 3 == 2 else followers[number % 3]
+            until(partial(is_serving, ports[used.name]["zookeeper"]), "ZooKeeper is served")
+            with application.using(used):
+                assert restarted.stop() == 0
+                restarted.start()
