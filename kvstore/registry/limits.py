@@ -15,6 +15,7 @@ __all__ = (
     "CACHE_DEPENDENCY_BYTES",
     "CACHE_ENTRY_BYTES",
     "CACHE_VALUE_SHARE",
+    "CHANGE_ATTEMPTS",
     "CHECKER_LEAVE_S",
     "CONCURRENT_ATTEMPTS",
     "CONFLICT_BACKOFF_MAX_S",
@@ -189,3 +190,6 @@ LOST_SERVICES_MAX: Final = 1_000
 """The maximum value of `kvstore_services_lost`."""
 SCRAPE_PARSES_MAX: Final = 1_000
 """Instances that one scrape may parse, which blocks the event loop for up to 30 ms."""
+
+# Unused, and retained for backward compatibility.
+CHANGE_ATTEMPTS: Final = 6

@@ -12,6 +12,7 @@ __all__ = (
     "CACHED_ROW_BYTES",
     "INLINE_RENDER_INSTANCES_MAX",
     "BODY_BYTES_MAX",
+    "CHANGE_ATTEMPTS",
     "CHECKED_TTL_S",
     "CHECK_TIMEOUT_S",
     "EVENTS_MAX",
@@ -23,6 +24,7 @@ __all__ = (
     "FOLLOWER_EXPIRY_DELAY_S",
     "PERMANENT_LEASE_TTL_S",
     "LOCK_DELAY_MAX_S",
+    "NODE_ATTEMPTS",
     "PAGE_BYTES",
     "REMOVAL_AFTER_MIN_S",
     "SCOPES_IDLE_MAX",
@@ -129,3 +131,7 @@ EVENT_TTL_S: Final = 3600
 """Maximum number and age of retained events."""
 EVENT_BYTES_MAX: Final = 64 * 1024
 """Maximum size of an event payload."""
+
+# Unused, and retained for backward compatibility.
+CHANGE_ATTEMPTS: Final = 10
+NODE_ATTEMPTS: Final = 6
