@@ -13,10 +13,20 @@ from hashlib import sha256
 from hmac import compare_digest
 from typing import Final, Generic, TypeVar
 
-__all__ = ("TokenRecord", "Tokens", "digest_of", "index_of", "new_letters", "new_secret")
+__all__ = (
+    "SECRET_PREFIX",
+    "TokenRecord",
+    "Tokens",
+    "digest_of",
+    "index_of",
+    "new_letters",
+    "new_secret",
+)
 
 T = TypeVar("T")
 
+SECRET_PREFIX: Final = "kvstore-"
+"""The start of every long-lived token."""
 _LETTERS: Final = 16
 _PER_USER_MAX: Final = 1_000
 """The maximum number of tokens per user. Beyond it, the least recently used one is evicted."""
@@ -29,7 +39,7 @@ def new_letters() -> str:
 
 def new_secret() -> str:
     """Generates a long-lived token. It contains no dot, unlike the other token types."""
-    return "kvstore-" + secrets.token_urlsafe(32)
+    return SECRET_PREFIX + secrets.token_urlsafe(32)
 
 
 def digest_of(secret: str) -> bytes:

@@ -1,7 +1,8 @@
 """Authenticates callers by token or client certificate.
 
-A token includes the log index of its login. If this member has not applied that index yet, it
-catches up with the cluster once and looks the token up again.
+A token may be newer than this member's state: a login token whose log index is not applied yet, a
+JWT with a later auth revision, or an unknown long-lived token. The member then catches up with the
+cluster once and looks the token up again (see `kvstore.store.node.auth_barrier`).
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError, detach
+from kvstore.errors import INVALID_AUTH_TOKEN, Code, EtcdError, detach
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import signed_tokens
-from kvstore.security.tokens import TokenRecord, Tokens, digest_of, index_of
+from kvstore.security.tokens import SECRET_PREFIX, TokenRecord, Tokens, digest_of, index_of
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 
@@ -25,6 +26,11 @@ __all__ = ("LoginNotAppliedError", "Authenticator", "CredentialSource", "carries
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000
 """Capacity of the caches of certificate names and of signed tokens."""
+_UNVERIFIED: Final = EtcdError(
+    Code.UNAVAILABLE,
+    "kvstore: cannot verify the token, because this member does not know it and cannot reach a "
+    "quorum: retry, or use another endpoint",
+)
 
 
 class CredentialSource(Protocol):
@@ -37,7 +43,7 @@ class CredentialSource(Protocol):
 
 
 class LoginNotAppliedError(Exception):
-    """The token belongs to a login that this member has not applied yet."""
+    """The token may come from a login or change that this member has not applied yet."""
 
 
 def _token_in(metadata: Mapping[str, str | bytes]) -> str | None:
@@ -58,6 +64,7 @@ class Authenticator:
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
         self._users = node.users
+        self.barrier = node.auth_barrier
         self._staleness = node.background_tasks.staleness
         self.auth: AuthState = node.users.state
         """The authentication state as of the last applied entry."""
@@ -107,11 +114,11 @@ class Authenticator:
             for subscriber in self.subscribers:
                 subscriber()
 
-    def find(self, source: CredentialSource) -> Principal | None:
+    def find(self, source: CredentialSource, *, caught_up: bool = False) -> Principal | None:
         """Returns the caller's principal, or None if the call has no credentials.
 
-        Raises INVALID_AUTH_TOKEN, Ahead, or UNAVAILABLE on a learner whose authentication data is
-        stale.
+        Raises INVALID_AUTH_TOKEN, LoginNotAppliedError unless `caught_up`, or UNAVAILABLE on a
+        learner whose authentication data is stale.
         """
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
@@ -128,13 +135,14 @@ class Authenticator:
             if entry is not None:
                 self._last = metadata, entry
                 return entry.holder
-            if index > self._users.applied_index:
+            if index > self._users.applied_index and not caught_up:
                 raise LoginNotAppliedError
-        if not self.auth.enabled:
-            return None
-        if index is not None or not token:
+        elif token and (principal := self._from_long_lived_token(token, caught_up)) is not None:
+            # Even if authentication is disabled here, because it may have just been enabled.
+            return principal
+        if self.auth.enabled:
             raise INVALID_AUTH_TOKEN
-        return self._from_long_lived_token(token)
+        return None
 
     def authenticate(self, source: CredentialSource) -> None:
         """Raises if authentication is required and the caller has no valid credentials."""
@@ -162,35 +170,41 @@ class Authenticator:
             principal = self._certificates[name] = Principal(AuthMethod.CERTIFICATE, name)
         return principal
 
-    def _from_long_lived_token(self, token: str) -> Principal:
-        """Returns the principal of a long-lived or signed token."""
+    def _from_long_lived_token(self, token: str, caught_up: bool) -> Principal | None:
+        """Returns the principal of a long-lived or signed token, or None if it is invalid."""
         record = self.auth.token_of(digest_of(token))
         if record is not None:
             return Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
+        if token.startswith(SECRET_PREFIX) and not caught_up:
+            raise LoginNotAppliedError
         if self.signed is None:
-            raise INVALID_AUTH_TOKEN
+            return None
         verified = self._verified.get(token)
         if verified is None or verified[1] <= time.time():
-            claims = self.signed.read(token)
+            try:
+                claims = self.signed.read(token)
+            except EtcdError as error:
+                detach(error)
+                return None
             if len(self._verified) >= _CACHE_SIZE:
                 self._verified.clear()
             verified = Principal(AuthMethod.SIGNED, claims.user, claims.revision), claims.expires_s
             self._verified[token] = verified
+        if verified[0].at > self.auth.revision and not caught_up:
+            raise LoginNotAppliedError
         return verified[0]
 
     async def wait(self, source: CredentialSource) -> Principal | None:
-        """Like `find`, but waits for a login that this member has not applied yet.
+        """Like `find`, but catches up if the token may be newer than this member's state.
 
-        A token is issued only after its login has been applied on some member. After a linearizable
-        read barrier, the login is therefore either applied here or never existed.
+        A token is issued only after its entry has been applied on some member. After a linearizable
+        read barrier, that entry is therefore either applied here or never existed. Raises
+        UNAVAILABLE without a quorum, so that the client tries another member.
         """
         try:
             return self.find(source)
         except LoginNotAppliedError:
-            await self._node.linearize()
-        try:
-            return self.find(source)
-        except LoginNotAppliedError:
-            if self.auth.enabled:
-                raise INVALID_AUTH_TOKEN from None
-            return None
+            caught_up = await self.barrier.catch_up()
+        if not caught_up and self.auth.enabled:
+            raise _UNVERIFIED
+        return self.find(source, caught_up=True)

@@ -18,6 +18,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authorization import AccessRule
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
+from kvstore.store.node.auth_barrier import AuthBarrier
 from kvstore.store.node.node import Node
 
 __all__ = (
@@ -113,15 +114,24 @@ async def raise_no_space(node: Node) -> bytes:
 
 async def authorized_stream(
     authorize: Callable[[AccessRule, Call], Awaitable[None]],
+    barrier: AuthBarrier,
     rule: AccessRule,
     handler: StreamHandler,
     call: Call,
 ) -> AsyncIterator[bytes]:
     """Authorizes the caller, then yields the messages of the stream."""
+
+    async def start() -> tuple[AsyncIterator[bytes], bytes | None]:
+        messages = handler(call)
+        return messages, await anext(messages, None)
+
     try:
         await authorize(rule, call)
-        messages = handler(call)
+        messages, first = await barrier.retry_denied(start)
         try:
+            if first is not None:
+                yield first
+                del first  # It may be large, and the stream may stay open for long.
             async for message in messages:
                 yield message
         finally:

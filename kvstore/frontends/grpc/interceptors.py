@@ -106,25 +106,26 @@ class Interceptors:
     ) -> None:
         """Registers a unary method with the interceptors. If `learner` is true, learners also serve
         it."""
-        node, authenticator = self._node, self.authenticator
+        node = self._node
         rule = RULES[path]
-        admin_only = (
-            rule is AccessRule.ADMIN
-        )  # this member may not know yet that authentication is enabled
 
         def intercepted(call: Call) -> UnaryResult:
             if not learner and is_restricted_learner(node):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
-            if (
-                self._has_token
-                or authenticator.auth.enabled
-                or (admin_only and authenticator.auth.revision > 1)
-            ):
+            if self._needs_identity():
                 return self._authenticated(rule, handler, call)
             return handler(call)
 
         table.unary(path, intercepted)
+
+    def _needs_identity(self) -> bool:
+        """Returns whether to identify the caller that was just admitted.
+
+        Once there are users, authentication may be enabled without this member knowing yet.
+        """
+        auth = self.authenticator.auth
+        return self._has_token or auth.enabled or auth.revision > 1
 
     def _authenticated(self, rule: AccessRule, handler: UnaryHandler, call: Call) -> UnaryResult:
         """Authenticates the call, then runs the handler if `rule` allows the caller."""
@@ -192,22 +193,18 @@ class Interceptors:
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
     ) -> None:
         """Registers a server-streaming method with the interceptors."""
-        rule = RULES[path]
+        node, rule = self._node, RULES[path]
 
         def intercepted(call: Call) -> AsyncIterator[bytes]:
             if not learner:
                 self.reject_if_learner()
             requires_leader = self.admit("stream", call.metadata)
-            auth = self.authenticator.auth
-            needs_auth = (
-                self._has_token or auth.enabled or (rule is AccessRule.ADMIN and auth.revision > 1)
-            )
             messages = (
-                authorized_stream(self.authorize, rule, handler, call)
-                if needs_auth
+                authorized_stream(self.authorize, node.auth_barrier, rule, handler, call)
+                if self._needs_identity()
                 else handler(call)
             )
-            if requires_leader or (auth.enabled and self._node.is_learner):
+            if requires_leader or (self.authenticator.auth.enabled and node.is_learner):
                 return until_lost(messages, self._monitor, requires_leader=requires_leader)
             return messages
 

@@ -1,4 +1,4 @@
-"""Cluster-wide barriers that let an API gateway command wait for every member."""
+"""Cluster-wide barriers that let a command wait for every member."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ __all__ = ("APPLIED_METHOD", "MemberBarrier")
 APPLIED_METHOD: Final = "gateway_heard"
 """The peer RPC that returns whether a member has applied a revision."""
 _FLUSH_METHOD: Final = "gateway_counted"
+_CATCH_UP_METHOD: Final = "catch_up"
 _RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 _POLL_INTERVAL_S: Final = 0.005
@@ -30,11 +31,16 @@ class MemberBarrier:
         """Flushes the usage counters to the store. Set by the quota service."""
         node.register_rpc(APPLIED_METHOD, self._handle_applied)
         node.register_rpc(_FLUSH_METHOD, self._handle_flush)
+        node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.auth_barrier.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not
         confirm in time."""
         return await self._broadcast(APPLIED_METHOD, revision)
+
+    async def catch_up(self) -> None:
+        """Waits until every member that responds in time has applied all acknowledged entries."""
+        await self._broadcast(_CATCH_UP_METHOD, 0)
 
     async def flush_usage(self) -> list[int]:
         """Waits until every member has flushed its usage counters. Returns the IDs of members that

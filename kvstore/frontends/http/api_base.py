@@ -13,11 +13,14 @@ from aiohttp import web
 
 from kvstore.audit.request import note_error
 from kvstore.errors import EtcdError, detach
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.fast_path import exchange_of
 
 __all__ = ("NO_HEADERS", "HttpApi", "ApiError", "gzip_body", "plain_text")
 
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
+_DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
 class ApiError(Exception):
@@ -35,19 +38,32 @@ class ApiError(Exception):
 class HttpApi(ABC):
     """Base class of an HTTP API. Subclasses handle requests and format their own errors."""
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Handles a request, converting exceptions to error responses."""
+    authenticator: HttpAuthenticator | None = None
+    """Set by an API that checks permissions itself instead of calling gRPC methods."""
+
+    async def handle(self, request: web.Request, *, may_retry: bool = True) -> web.StreamResponse:
+        """Handles a request, converting exceptions to error responses.
+
+        A request that was denied by an outdated authentication state is handled once more.
+        """
+        authenticator = self.authenticator if may_retry else None
+        auth = authenticator and authenticator.auth
         try:
             return await self._respond(request)
         except Exception as error:
-            if isinstance(error, EtcdError):
-                note_error(error)
             response = self._error_response(request, error)
-            if response is None:
-                raise
-            if isinstance(error, EtcdError):
+            if isinstance(error, EtcdError) and response is not None:
                 detach(error)
-            return response
+            denied = response is not None and response.status in _DENIALS
+            if not (denied and authenticator and auth and await authenticator.is_outdated(auth)):
+                if isinstance(error, EtcdError):
+                    note_error(error)
+                if response is None:
+                    raise
+                return response
+        if (exchange := exchange_of(request)) is not None:
+            exchange.started = None
+        return await self.handle(request, may_retry=False)
 
     @abstractmethod
     async def _respond(self, request: web.Request) -> web.StreamResponse:

@@ -40,6 +40,12 @@ class HttpAuthenticator:
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
+        self.is_outdated = authenticator.barrier.is_outdated
+
+    @property
+    def auth(self) -> AuthState:
+        """The locally applied authentication state."""
+        return self._authenticator.auth
 
     @property
     def enabled(self) -> bool:

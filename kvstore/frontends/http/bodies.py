@@ -34,6 +34,7 @@ __all__ = (
 )
 
 T = TypeVar("T")
+_BODY: Final = web.RequestKey("body", bytes)
 
 PARSE_INLINE_BYTES: Final = 32 * 1024
 """Larger bodies are parsed in a thread, because they may contain very many small values."""
@@ -119,8 +120,16 @@ async def read_body(
     bytes.
 
     `authenticate` must raise if the client is not authenticated. It is called before a large body
-    is read.
+    is read. The body stays with the request, which may be handled again after a denial.
     """
+    if _BODY not in request:
+        request[_BODY] = await _receive_body(request, max_bytes, authenticate)
+    return request[_BODY]
+
+
+async def _receive_body(
+    request: web.Request, max_bytes: int, authenticate: Callable[[], None]
+) -> bytes:
     length = request.content_length or 0
     if length > SMALL_BYTES:
         authenticate()

@@ -18,6 +18,7 @@ from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.auth_barrier import AuthBarrier, is_denied
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
@@ -91,6 +92,7 @@ class Node:
         self._large_responses = LargeResponses(lambda: self.running.response_worker)
         self._keys = KeyCount(lambda: self.machine, self.range)
         self.users = Users(self, lambda name: self.background_tasks.features.demand(name))
+        self.auth_barrier = AuthBarrier(self)
 
     # ---- lifecycle -------------------------------------------------------------------------
 
@@ -410,8 +412,23 @@ class Node:
         if linearizable and running.space.fenced:
             done(None, self.fenced_error)
             return
-        running.core.read(Read(start, done, caller, short), linearizable=linearizable)
-        running.loop.wake()
+        read = Read(start, done, caller, short)
+        if not linearizable and caller is not None and self.machine.auth.enabled:
+            read = Read(start, partial(self._retry_denied, read), caller, short)
+        self._queue_read(read, linearizable)
+
+    def _queue_read(self, read: Read, linearizable: bool) -> None:
+        self.running.core.read(read, linearizable=linearizable)
+        self.running.loop.wake()
+
+    def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
+        """Completes a local read, or runs it again after catching up if it was denied."""
+        if error is None or not is_denied(error) or not self.leader_id:
+            read.done(result, error)
+        else:
+            self.auth_barrier.next_round().add_done_callback(
+                lambda _round: self._queue_read(read, False)
+            )
 
     async def reading(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None

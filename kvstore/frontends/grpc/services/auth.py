@@ -12,6 +12,7 @@ from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.logins import PasswordLogin
+from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import auth_pb2
 from kvstore.pb import rpc_pb2 as pb
@@ -42,9 +43,16 @@ class AuthService(GrpcService):
 
     path = "/etcdserverpb.Auth/"
 
-    def __init__(self, node: Node, interceptors: Interceptors, logins: PasswordLogin) -> None:
+    def __init__(
+        self,
+        node: Node,
+        interceptors: Interceptors,
+        logins: PasswordLogin,
+        members: MemberBarrier | None = None,
+    ) -> None:
         super().__init__(node, interceptors)
         self._logins = logins
+        self._members = members
 
     def register(self, table: MethodTable) -> None:
         super().register(table)
@@ -55,10 +63,17 @@ class AuthService(GrpcService):
         return self._node.header(self._node.revision)
 
     async def _write(self, change: AuthChange, request: Message, call: Call) -> bytes:
-        """Proposes a change and returns the response header."""
-        return self._node.header(
-            await self._node.users.change(change, serialize(request), call.principal)
-        )
+        """Proposes a change and returns the response header.
+
+        It waits for the other members, because their lookups omit what the caller may not read.
+        That is no denial, and so does not make them catch up.
+        """
+        users = self._node.users
+        was_enabled = users.state.enabled
+        revision = await users.change(change, serialize(request), call.principal)
+        if self._members is not None and (was_enabled or users.state.enabled):
+            await self._members.catch_up()
+        return self._node.header(revision)
 
     @rpc("AuthStatus")
     async def status(self, _request: pb.AuthStatusRequest, _call: Call) -> pb.AuthStatusResponse:

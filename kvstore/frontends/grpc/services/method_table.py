@@ -109,7 +109,9 @@ def build_api(
         LeaseService(node, interceptors),
         ClusterService(node, interceptors),
         MaintenanceService(node, interceptors),
-        AuthService(node, interceptors, PasswordLogin(node, interceptors.authenticator, config)),
+        AuthService(
+            node, interceptors, PasswordLogin(node, interceptors.authenticator, config), members
+        ),
         TokenService(node, interceptors),
         SecretService(node, interceptors, vault, authorities),
         IdentityService(node, interceptors, authorities, identity_config),

@@ -78,7 +78,7 @@ class _WatchSession:
         """The permissions that all watches were last checked against, or None if some may be
         unchecked."""
         self._auth_task: asyncio.Task[None] | None = None
-        """The task that waits for the client's login to be applied on this member."""
+        """The task that catches up with the cluster before a watch is rejected."""
         self._stream = node.watches.open(writer.wake)
         self.take = self._stream.take
 
@@ -99,33 +99,32 @@ class _WatchSession:
     def _authenticate(self, request: rpc_pb2.WatchRequest) -> None:
         """Authenticates the caller and creates the watch if it is permitted."""
         try:
-            self._principal = self._authenticator.find(self._writer)
-        except LoginNotAppliedError:
+            self._permit(request, self._authenticator.find(self._writer))
+        except (LoginNotAppliedError, EtcdError) as error:
+            if isinstance(error, EtcdError):
+                detach(error)
             self._auth_task = asyncio.get_running_loop().create_task(self._wait(request))
-        except EtcdError as error:
-            self._reject(request, error)
         else:
-            self._create(request)
+            self._stream.request(request)
 
     async def _wait(self, request: rpc_pb2.WatchRequest) -> None:
+        async def authorize() -> None:
+            self._permit(request, await self._authenticator.wait(self._writer))
+
         try:
-            self._principal = await self._authenticator.wait(self._writer)
-            self._create(request)
+            await self._authenticator.barrier.retry_denied(authorize)
+            self._stream.request(request)
         except EtcdError as error:
             self._reject(request, error)
         self._auth_task = None
         self._writer.wake()
 
-    def _create(self, request: rpc_pb2.WatchRequest) -> None:
+    def _permit(self, request: rpc_pb2.WatchRequest, principal: Principal | None) -> None:
+        self._principal = principal
+        self._permissions = None
         create = request.create_request
-        try:
-            if create.start_revision >= 0:  # a negative revision is rejected with its own error
-                key = create.key or _FIRST_KEY
-                self._users.permit_range(self._principal, key, create.range_end)
-        except EtcdError as error:
-            self._reject(request, error)
-        else:
-            self._stream.request(request)
+        if create.start_revision >= 0:  # a negative revision is rejected with its own error
+            self._users.permit_range(principal, create.key or _FIRST_KEY, create.range_end)
 
     def _reject(self, request: rpc_pb2.WatchRequest, error: EtcdError) -> None:
         detach(error)
