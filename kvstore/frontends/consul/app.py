@@ -86,6 +86,7 @@ class Router(HttpApi):
 
     def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
         self._context = context
+        self.authenticator = context.authenticator
         self._forwarder = DatacenterForwarder(context)
         self._cross_origin = OriginPolicy(context)
         self._exact: dict[str, dict[str, Handler]] = {}

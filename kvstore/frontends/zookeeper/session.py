@@ -52,7 +52,7 @@ from kvstore.frontends.zookeeper.tree import Tree
 from kvstore.frontends.zookeeper.watches import CHILDREN, WatchTable
 from kvstore.store.node.limits import SLICE_S
 from kvstore.store.node.node import CommandKind
-from kvstore.store.statemachine import MEMBER, ApplyResult, Job, StateView
+from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, Job, StateView
 from kvstore.store.statemachine.znodes import (
     Code,
     EventType,
@@ -273,7 +273,7 @@ class Session(Pipeline):
             if client.may_write and self.epoch:
                 self._write()
             else:
-                self._respond(Code.NO_AUTH)
+                self._spawn(self._deny(self._node.users.state))
         elif kind is Ping:
             self._respond()
         elif kind is AddAuth:
@@ -289,11 +289,16 @@ class Session(Pipeline):
         elif kind is Unsupported:
             self._reject(request.opcode)
         elif not client.may_read:
-            self._respond(Code.NO_AUTH)
+            self._spawn(self._deny(self._node.users.state))
         elif kind in SCANS:
             self._spawn(self._scan(request))
         else:
             self._read(synced=kind is Sync)
+
+    async def _deny(self, auth: AuthState) -> None:
+        """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
+        outdated = await self._node.auth_barrier.is_outdated(auth)
+        self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
     def _reject(self, opcode: int) -> None:
         if opcode == OpCode.RECONFIG:
