@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
+from kvstore.store.node.limits import PEER_CALL_TIMEOUT_S
 from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, PeerRpcClient
 from kvstore.store.statemachine import ApplyResult, StateMachine
 from kvstore.store.statemachine.command import CommandKind
@@ -83,16 +84,16 @@ class FeatureNegotiator:
             self._warned_at = now
             _LOG.warning("cannot record health changes while the store is full: %s", reason)
 
-    async def demand(self, name: str) -> None:
+    async def demand(self, name: str, timeout_s: float = PEER_CALL_TIMEOUT_S) -> None:
         """Enables an on-demand feature. Any member may call this.
 
-        Raises FAILED_PRECONDITION, naming a member that does not support the feature.
+        Raises FAILED_PRECONDITION, naming a member that does not report support within `timeout_s`.
         """
         machine = self._machine()
         while name not in machine.features:
             members = sorted(machine.members)
             for member_id in members:
-                if name not in await self._fetch_supported(member_id):
+                if name not in await self._fetch_supported(member_id, timeout_s):
                     raise EtcdError(
                         Code.FAILED_PRECONDITION,
                         f"kvstore: the feature {name!r} requires support from every member, but "
@@ -103,10 +104,12 @@ class FeatureNegotiator:
             await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
 
-    async def _fetch_supported(self, member_id: int) -> Collection[str]:
+    async def _fetch_supported(
+        self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S
+    ) -> Collection[str]:
         """Returns the features that a member supports, or none if the query fails."""
         try:
-            supported = await self._calls.call(member_id, _METHOD, None)
+            supported = await self._calls.call(member_id, _METHOD, None, timeout_s)
             if type(supported) is not list:
                 raise MALFORMED_RESPONSE
         except EtcdError as error:
