@@ -13,7 +13,6 @@ a change is proposed as a RESERVE_BATCH entry, which members apply despite the N
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,7 +36,7 @@ from kvstore.store.statemachine import (
 from kvstore.store.statemachine.batch import with_final_ttls
 from kvstore.store.statemachine.command import CommandKind, batch_payload
 from kvstore.store.statemachine.features import HEALTH_RESERVE
-from kvstore.store.statemachine.quota import batch_cost, reserve_bytes
+from kvstore.store.statemachine.quota import batch_cost
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -55,7 +54,7 @@ GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
 """How much a client's health change may add to a value: a check's output and a reason."""
 _CLIENT_PERCENT: Final = 75
 """The part of the reserve that client requests can use."""
-_ENABLE_TIMEOUT_S: Final = 1.0
+_QUERY_TIMEOUT_S: Final = 1.0
 """An unreachable member must not delay the removals that wait behind a health change."""
 _HEALTH_EXTRAS: Final = {"consul": ("maintenance", "of_node"), "eureka": ("lastDirtyTimestamp",)}
 """The fields of `Instance.extra` that change together with the status."""
@@ -98,14 +97,13 @@ async def use_reserve(
     """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
     if node.running.space.low_on_space:
         raise DISK_SPACE_LOW
-    available = reserve_bytes(node.machine.config.quota_bytes)
-    if principal is not MEMBER:
-        available = available * _CLIENT_PERCENT // 100
-    if node.machine.over_quota(batch_cost(items) - available) or not await _enable(node):
-        raise NO_SPACE
-    settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
-    payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
-    return decode_batch_result(await node.submit(CommandKind.RESERVE_BATCH, payload, principal))
+    percent = 100 if principal is MEMBER else _CLIENT_PERCENT
+    with node.background_tasks.quota.reserving(batch_cost(items), percent):
+        if not await _enable(node):
+            raise NO_SPACE
+        settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
+        payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
+        return decode_batch_result(await node.submit(CommandKind.RESERVE_BATCH, payload, principal))
 
 
 async def put_in_reserve(
@@ -135,13 +133,10 @@ async def _enable(node: Node) -> bool:
     """Enables the feature if every member supports it. Returns whether it is enabled."""
     features = node.background_tasks.features
     try:
-        async with asyncio.timeout(_ENABLE_TIMEOUT_S):
-            await features.demand(HEALTH_RESERVE)
+        await features.demand(HEALTH_RESERVE, _QUERY_TIMEOUT_S)
     except EtcdError as error:
         detach(error)
         features.warn_no_reserve(error.message)
-    except TimeoutError:
-        features.warn_no_reserve("a member does not respond: start it, or remove it")
     return HEALTH_RESERVE in node.machine.features
 
 

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
@@ -26,6 +27,7 @@ from kvstore.store.node.limits import (
     VERSION_CHECK_S,
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
+from kvstore.store.node.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
 from kvstore.store.watch.hub import WatchHub
@@ -106,6 +108,8 @@ class BackgroundTasks:
         self.join_checker = JoinChecker(node, running)
         self.relay = LearnerRelay(node, running)
         self.staleness = LearnerStaleness(node)
+        self.quota = QuotaTracker(running.core, partial(self.alarm_soon, rpc_pb2.NOSPACE))
+        running.core.proposals.window_bytes = self.quota.window_bytes
         running.join_status = self.join_checker.join_status
         running.on_tick = self.check_quota
         self._tasks: list[asyncio.Task[None]] = []
@@ -266,6 +270,7 @@ class BackgroundTasks:
     def check_quota(self) -> None:
         """Raises the NOSPACE alarm if writes accepted by other members have exceeded our quota."""
         node = self._node
+        self.quota.update()
         revision = node.revision
         if revision == self._quota_checked_at or node.fenced:
             return

@@ -21,7 +21,7 @@ includes the in-flight writes, so they are not proposed again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final, NamedTuple
 
 from kvstore.errors import PROPOSAL_DROPPED
@@ -35,11 +35,24 @@ from kvstore.store.node.limits import (
     PROPOSE_CHUNK_BYTES,
 )
 from kvstore.store.statemachine import ApplyResult
+from kvstore.store.statemachine.command import CommandKind
 
-__all__ = ("Pending", "Proposals", "RequestIds")
+__all__ = ("UNLIMITED_WINDOW_BYTES", "Pending", "Proposals", "RequestIds")
 
 _MASK_16: Final = (1 << 16) - 1
 _MASK_48: Final = (1 << 48) - 1
+UNLIMITED_WINDOW_BYTES: Final = 1 << 60
+_WRITE_OVERHEAD_BYTES: Final = 2048
+"""What a write costs in addition to its size: a value can leave half a page unused."""
+_UNTHROTTLED_BYTES: Final = 256 * 1024
+"""The cost of the pending writes up to which the window is not consulted."""
+_ALARM: Final = bytes((CommandKind.ALARM,))
+_AS_USER: Final = bytes((CommandKind.AS_USER,))
+
+
+def _is_alarm(data: bytes) -> bool:
+    """Returns whether an entry is an ALARM command. AS_USER has the kind after its header."""
+    return (data[9:10] if data[:1] == _AS_USER else data[:1]) == _ALARM
 
 
 class RequestIds:
@@ -97,6 +110,8 @@ class Proposals:
         self._queued_bytes = 0
         self._proposed: deque[_Proposed] = deque()
         self._proposed_bytes = 0
+        self.window_bytes: Callable[[], int] = lambda: UNLIMITED_WINDOW_BYTES
+        """Returns the limit on the cost of the proposed, unapplied writes (see `quota_tracker`)."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -126,6 +141,20 @@ class Proposals:
             or self._pending_bytes >= MAX_PENDING_WRITE_BYTES
         )
 
+    @property
+    def throttled(self) -> bool:
+        """Whether the queue must wait until earlier writes are applied. An alarm never waits."""
+        if len(self._pending) <= len(self._queue) or not self._queue:
+            return False
+        return self._window_left_bytes() <= 0 and not _is_alarm(self._queue[0][1])
+
+    def _window_left_bytes(self) -> int:
+        pending_cost = self._pending_bytes + _WRITE_OVERHEAD_BYTES * len(self._pending)
+        if pending_cost <= _UNTHROTTLED_BYTES:
+            return UNLIMITED_WINDOW_BYTES
+        queued_cost = self._queued_bytes + _WRITE_OVERHEAD_BYTES * len(self._queue)
+        return self.window_bytes() - (pending_cost - queued_cost)
+
     def new_id(self) -> int:
         """Returns a request ID for a new entry."""
         return self._ids.next()
@@ -138,8 +167,11 @@ class Proposals:
         self._pending_bytes += size_bytes
 
     def enqueue(self, request_id: int, data: bytes) -> None:
-        """Queues an entry to be proposed."""
-        self._queue.append((request_id, data))
+        """Queues an entry to be proposed. An alarm goes first, to stop the queued writes too."""
+        if self._queue and _is_alarm(data):
+            self._queue.insert(0, (request_id, data))
+        else:
+            self._queue.append((request_id, data))
         self._queued_bytes += len(data)
 
     def take_chunk(self) -> list[tuple[int, bytes]]:
@@ -147,9 +179,11 @@ class Proposals:
         queue = self._queue
         size = 0
         count = 0
+        left_bytes = self._window_left_bytes()
         for _, data in queue:
-            if count and size + len(data) > PROPOSE_CHUNK_BYTES:
+            if count and (size + len(data) > PROPOSE_CHUNK_BYTES or left_bytes <= 0):
                 break
+            left_bytes -= len(data) + _WRITE_OVERHEAD_BYTES
             size += len(data)
             count += 1
         if count == len(queue):

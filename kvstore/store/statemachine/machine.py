@@ -167,9 +167,14 @@ class StateMachine:
 
     def over_quota(self, cost_bytes: int) -> bool:
         """Returns whether a write with this estimated cost would exceed the quota (see `quota`)."""
+        left_bytes = self.quota_left_bytes
+        return left_bytes is not None and cost_bytes >= left_bytes
+
+    @property
+    def quota_left_bytes(self) -> int | None:
+        """The space below the quota, which is negative beyond it, or None if there is no quota."""
         quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
-        data_bytes = max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
-        return quota > 0 and data_bytes + cost_bytes >= quota
+        return quota - max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0) if quota > 0 else None
 
     def view(self) -> StateView:
         """Pins the current state for reading. Close the view promptly."""
