@@ -520,7 +520,7 @@ class MemberCore:
         holds, so that a slow local disk does not idle the followers. It also holds them during a
         leadership transfer.
         """
-        if self.leader_id == NO_NODE:
+        if self.leader_id == NO_NODE or self.proposals.throttled:
             return False
         if not self.is_leader:
             return True

@@ -1,0 +1,109 @@
+"""Writes in flight neither overshoot the quota nor use up the health reserve."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from kvstore.errors import NO_SPACE, EtcdError
+from kvstore.pb import rpc_pb2
+from kvstore.registry.health_reserve import submit_health
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
+from tests.unit.store.node.nodes import put, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+MIB = 1024**2
+VALUE = bytes(MIB // 4)
+
+
+async def write(node: Node, kind: CommandKind, key: bytes) -> bool:
+    """Writes VALUE as a front end does. Returns False if the store is full."""
+    request = rpc_pb2.PutRequest(key=key, value=VALUE)
+    try:
+        if kind is CommandKind.BATCH:
+            item = BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, VALUE)
+            return not (await node.submit_batch([item])).outcomes[0].failure
+        if kind is CommandKind.TXN:
+            request = rpc_pb2.TxnRequest(success=[{"request_put": request}])
+        await node.submit(kind, request.SerializeToString())
+    except EtcdError as error:
+        assert error == NO_SPACE
+        return False
+    return True
+
+
+async def health_updates(node: Node, count: int) -> int:
+    """Makes concurrent updates that each add VALUE, and returns how many succeeded."""
+    item = BatchItem(b"health", ANY_REVISION, BatchAction.PUT_KEEP, VALUE)
+    updates = [submit_health(node, [item]) for _ in range(count)]
+    results = await asyncio.gather(*updates, return_exceptions=True)
+    failures = [each for each in results if isinstance(each, BaseException)]
+    assert set(failures) <= {NO_SPACE}
+    return count - len(failures)
+
+
+def excess_mib(node: Node) -> float:
+    return -(node.machine.quota_left_bytes or 0) / MIB
+
+
+@pytest.mark.parametrize(
+    ("names", "kind"),
+    [("a", CommandKind.PUT), ("abc", CommandKind.TXN), ("abc", CommandKind.BATCH)],
+)
+@on_leaping_loop
+async def test_concurrent_writes_stop_at_the_quota(
+    tmp_path: Path, names: Sequence[str], kind: CommandKind
+) -> None:
+    async with running(tmp_path, *names, quota_bytes=8 * MIB) as nodes:
+        members = list(nodes.by_name.values())
+        writes = [write(members[n % len(members)], kind, b"%d" % n) for n in range(120)]
+        accepted = sum(await asyncio.gather(*writes))
+        assert 29 <= accepted <= 32 + 12
+        assert members[0].alarms()
+        assert 0 <= excess_mib(members[0]) < 3.5
+
+
+@on_leaping_loop
+async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c", quota_bytes=4 * MIB) as nodes:
+        members = list(nodes.by_name.values())
+        request = rpc_pb2.TxnRequest(
+            compare=[{"key": b"k", "version": 0, "target": "VERSION"}],
+            success=[{"request_put": {"key": b"k", "value": VALUE}}],
+        ).SerializeToString()
+        await asyncio.gather(*(members[n % 3].submit(CommandKind.TXN, request) for n in range(60)))
+        await asyncio.gather(*(put(members[n % 3], b"%d" % n) for n in range(2000)))
+        await asyncio.sleep(1)
+        assert not members[0].alarms()
+
+
+@on_leaping_loop
+async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", quota_bytes=2 * MIB) as nodes:
+        node = nodes.by_name["a"]
+        await put(node, b"k", VALUE)
+        # Each of these small entries stores the value again.
+        copy = rpc_pb2.PutRequest(key=b"k", ignore_value=True).SerializeToString()
+        await asyncio.gather(*(node.submit(CommandKind.PUT, copy) for _ in range(80)))
+        await until(node.alarms)
+        overshoot_mib = excess_mib(node)
+        assert overshoot_mib > 16
+
+        assert 60 <= await health_updates(node, 100) <= 64
+        for _ in range(4):
+            await health_updates(node, 1)
+        assert excess_mib(node) - overshoot_mib < 16.5
+
+        # Neither clearing the alarm nor a restart provides another reserve.
+        clear = rpc_pb2.AlarmRequest(action="DEACTIVATE", memberID=node.member_id, alarm="NOSPACE")
+        await node.submit(CommandKind.ALARM, clear.SerializeToString())
+        await asyncio.sleep(1)
+        assert await health_updates(node, 1) == 0
+        await node.stop()
+        node = await nodes.start("a", nodes.urls("a"))
+        await nodes.leader()
+        assert await health_updates(node, 1) == 0
