@@ -215,6 +215,8 @@ def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
 
         _wait_for(drained)
         assert not _routable(client, "payment")
+        # A member reports its features to its peers before it opens its client port.
+        _wait_for(lambda: _http(last.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         assert len(set(settled_hashes(cluster))) == 1
 
         assert last.stop() == 0
