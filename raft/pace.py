@@ -8,9 +8,14 @@ the log can still be canceled.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raft.limits import UNCOMMITTED_BYTES_MIN
 
 __all__ = ("Pace",)
+
+_SAMPLE_BYTES_MIN: Final = 4096
+"""A smaller sample measures only latency, which a lower limit would not reduce."""
 
 
 class Pace:
@@ -38,7 +43,7 @@ class Pace:
             return
         self._mark = 0
         waited = now - self._marked_at
-        if waited > self._ticks:
+        if waited > self._ticks and self._mark_bytes >= _SAMPLE_BYTES_MIN:
             fitting_bytes = self._mark_bytes * self._ticks // waited
             self.limit_bytes = min(max(fitting_bytes, UNCOMMITTED_BYTES_MIN), self._most_bytes)
         elif 2 * waited <= self._ticks:

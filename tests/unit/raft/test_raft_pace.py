@@ -55,6 +55,13 @@ def test_limit_recovers_after_stall() -> None:
     assert pace.limit_bytes == UNCOMMITTED_BYTES_MAX
 
 
+def test_slow_commit_of_a_tiny_proposal_keeps_the_limit() -> None:
+    pace = Pace(UNCOMMITTED_BYTES_MAX, TICKS)
+    pace.proposed(1, 700, 0)
+    pace.committed(1, 12)
+    assert pace.limit_bytes == UNCOMMITTED_BYTES_MAX
+
+
 def test_sample_from_earlier_leadership_is_discarded() -> None:
     pace = Pace(UNCOMMITTED_BYTES_MAX, TICKS)
     pace.proposed(1, 5000, 0)
