@@ -1,23 +1,27 @@
 """Keeps two histories with the same cluster ID apart.
 
-A single-member cluster that is bootstrapped (or restored) twice gets the same cluster and member
-IDs both times. Members added later get random IDs. The first member's ID is therefore the only one
-that the two histories share, and every connection between them has the first member at one end and
-a peer that it does not know at the other. It is enough that the first member checks unknown peers,
-and the peers may run any version.
+Histories diverge in two ways, and in both a member meets a peer that it does not know:
 
-It cannot reject them all, because it may lag behind the entry that added the current leader. A peer
-that was added later in the same history knows every member that this one knows, as a current or
-removed member, whereas a peer from another history knows none of them. One random ID, the
-*witness*, therefore decides, and the peer is rejected until it has shown that it knows the witness.
+- A single-member cluster that is bootstrapped (or restored) twice gets the same cluster and member
+  IDs both times. The first member's ID is the only one that the two histories share.
+- --force-new-cluster removes the members that the survivor knows. The old history may have added
+  others, which still dial the survivor.
 
-The only voter of a cluster applies every change first, so it never needs an unknown peer.
+A member cannot reject all unknown peers, because it may lag behind the entry that added the current
+leader. Added members have random IDs, however. A peer that was added later in the same history
+knows this member and all its voters, as current or removed members. A peer from another history
+does not know those that were added since the split, so a peer is rejected until it has shown that
+it knows them all. It may run any version.
+
+The only voter of a cluster applies every change first, so it never needs an unknown peer. A member
+that is not the first and has never seen a removal cannot be part of a split, and checks nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 from kvstore.store.node.data.empty_start import has_run
@@ -59,12 +63,13 @@ class PeerHistoryCheck:
 
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
         """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
-        if not self._is_first_member or sender_id in self._running.core.machine.members:
+        machine = self._running.core.machine
+        if sender_id in machine.members or not (self._is_first_member or machine.removed_members):
             return True
         if sender_id in self._verified:
-            return self._running.core.raft.conf.voters != (self._running.member_id,)
+            return True
         if not self._closed and sender_id not in self._checks and len(self._checks) < _CHECKS_MAX:
-            task = self._loop.create_task(self._check(sender_id, urls))
+            task = self._loop.create_task(self._try_check(sender_id, urls))
             self._checks[sender_id] = task
             task.add_done_callback(lambda _task: self._checks.pop(sender_id))
         return False
@@ -80,31 +85,45 @@ class PeerHistoryCheck:
         machine = self._running.core.machine
         return {*machine.members, *machine.removed_members} - {self._running.member_id}
 
+    async def _try_check(self, sender_id: int, urls: Sequence[str]) -> None:
+        with suppress(ConnectionError):
+            await self._check(sender_id, urls)
+
     async def _check(self, sender_id: int, urls: Sequence[str]) -> None:
         running = self._running
         # While the log is being replayed, the lack of a witness proves nothing.
         replayed = running.core.machine.applied_index >= self._last_index_at_start
         known_ids = self._other_ids()
+        witnesses = {*running.core.raft.conf.voters, running.member_id}
         cluster = await fetch_from_peer(running.network, urls, running.cluster_id, MEMBERS_QUERY)
         if cluster is None or all(member.id != sender_id for member in cluster.members):
             return
-        shared = any(member.id in known_ids for member in cluster.members)
-        if known_ids and not shared:
-            # The peer may have removed all of them, which can be queried for only one ID at a time.
-            reply = await fetch_from_peer(running.network, urls, running.cluster_id, min(known_ids))
-            if reply is None or reply.join_status is None:
-                return
-            shared = reply.join_status.state is JoinState.REMOVED
-        if shared:
+        listed = {member.id for member in cluster.members}
+        verdicts = [await self._has_removed(urls, each) for each in sorted(witnesses - listed)]
+        # The earliest versions cannot report removals, so one other shared voter has to suffice.
+        shares_voter = len(witnesses & listed) > 1
+        if len(witnesses) > 1 and all(shares_voter if each is None else each for each in verdicts):
             if len(self._verified) >= _VERIFIED_MAX:
                 del self._verified[next(iter(self._verified))]
             self._verified[sender_id] = None
-        elif (
-            (known_ids or replayed)
-            and known_ids == self._other_ids()
-            and _has_state(cluster, sender_id)
-        ):
-            await self._stop(sender_id, urls, cluster)
+        elif self._is_first_member and (known_ids or replayed) and known_ids.isdisjoint(listed):
+            # A peer that shares any past member is from before --force-new-cluster, and obsolete.
+            for member_id in sorted(known_ids):
+                if await self._has_removed(urls, member_id) is not False:
+                    return
+            if known_ids == self._other_ids() and _has_state(cluster, sender_id):
+                await self._stop(sender_id, urls, cluster)
+
+    async def _has_removed(self, urls: Sequence[str], member_id: int) -> bool | None:
+        """Returns whether the peer has removed a member, or None if it is too old to report that.
+
+        Raises ConnectionError if it does not respond.
+        """
+        running = self._running
+        reply = await fetch_from_peer(running.network, urls, running.cluster_id, member_id)
+        if reply is None:
+            raise ConnectionError
+        return None if reply.join_status is None else reply.join_status.state is JoinState.REMOVED
 
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:
         running = self._running

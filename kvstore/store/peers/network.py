@@ -7,8 +7,8 @@ which connection to use.
 A peer is accepted if its handshake names this cluster and this member, and it is neither this
 member nor a removed one. This member may lag behind the entry that added a peer, and that peer may
 be the leader, the only source of that entry. An unknown peer is therefore accepted and dialed back
-at the address that it provides, and Raft decides which of its messages to accept. The first member
-of a cluster verifies such a peer first (`node.peer_history`).
+at the address that it provides, and Raft decides which of its messages to accept. If the peer could
+belong to another history, it is verified first (`node.peer_history`).
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
@@ -23,7 +24,7 @@ from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import APPLY_BATCH_BYTES
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import StateMachine
-from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.membership import ConfContext, Member
 from kvstore.store.storage.errors import (
     REPLACE,
     DiskError,
@@ -43,6 +44,8 @@ from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, 
 __all__ = ("RaftStartState", "apply_log", "recover", "force_single_member")
 
 _LOG = logging.getLogger(__name__)
+_FORCED: Final = 0
+"""The request ID of the membership changes of --force-new-cluster. No request has this ID."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,20 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
     if machine is None:
         machine = _rebuild(files, snapshots, recovered)
         disk_point("recovery.rebuilt", files.log_dir)
+    _apply_forced_changes(machine, wal, recovered)
     return wal, _start(recovered, machine, files.votes_from_term()), machine
+
+
+def _apply_forced_changes(machine: StateMachine, wal: Wal, recovered: RecoveredLog) -> None:
+    """Applies the log through the last removal by --force-new-cluster, if it is not applied yet.
+
+    In any earlier state, this member would accept the members of the history that it has left.
+    """
+    for index in reversed(recovered.filed.changes):
+        if machine.applied_index < index <= recovered.hard_state.commit:
+            (entry,) = wal.reader.read(index, index, 1)
+            if ConfContext.decode(ConfChange.decode(entry.data).context).request_id == _FORCED:
+                apply_log(machine, wal.reader, index)
 
 
 def _trusted_machine(files: MemberFiles) -> StateMachine | None:
@@ -201,9 +217,13 @@ def apply_log(machine: StateMachine, reader: LogReader, last: int) -> None:
     while machine.applied_index < last:
         entries = reader.read(machine.applied_index + 1, last, APPLY_BATCH_BYTES)
         assert entries, f"entry {machine.applied_index + 1} is not in the log"
-        batch = machine.begin(entries, ())
-        while not batch.step():
-            pass
+        _apply(machine, entries)
+
+
+def _apply(machine: StateMachine, entries: list[Entry]) -> None:
+    batch = machine.begin(entries, ())
+    while not batch.step():
+        pass
 
 
 def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) -> RaftStartState:
@@ -212,7 +232,7 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     The commit index on disk lags by at least one write, and only the other members could determine
     what was committed, so every entry that may have been acknowledged is kept. All entries are
     applied first, to determine the membership. Entries that remove the other members are then
-    appended.
+    appended and applied, before any of those members can connect.
     """
     own_id = wal.identity.member_id
     assert start.filed is not None, "expected a recovered log"
@@ -227,9 +247,9 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
             f"--force-new-cluster: member {own_id:x} is not in the member list of its own data."
         )
     if own.is_learner:
-        changes.append(conf_change(ConfChangeKind.ADD_VOTER, own, promote=True)(0))
+        changes.append(conf_change(ConfChangeKind.ADD_VOTER, own, promote=True)(_FORCED))
     changes += [
-        conf_change(ConfChangeKind.REMOVE, Member(member_id))(0)
+        conf_change(ConfChangeKind.REMOVE, Member(member_id))(_FORCED)
         for member_id in sorted(machine.members)
         if member_id != own_id
     ]
@@ -239,6 +259,8 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     ]
     hard_state = HardState(term, own_id, last + len(appended))
     wal.write(wal.encode(hard_state, appended), True)
+    if appended:
+        _apply(machine, appended)
     _LOG.warning("starting as the only member; removed %d other members", len(changes))
     floor, terms, _ = start.filed
     filed = Filed(floor, [first for first in terms if first[0] <= last], [])
