@@ -86,7 +86,7 @@ class Router(HttpApi):
 
     def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
         self._context = context
-        self.authenticator = context.authenticator
+        self.users = context.node.users
         self._forwarder = DatacenterForwarder(context)
         self._cross_origin = OriginPolicy(context)
         self._exact: dict[str, dict[str, Handler]] = {}

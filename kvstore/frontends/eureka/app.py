@@ -66,7 +66,8 @@ class _Router(HttpApi):
     def __init__(self, context: ServerContext, lists: ListCache) -> None:
         self._clock = context.node.wall_ms
         self._logins = LoginCache(context.authenticator, context.calls)
-        self._callers = self.authenticator = context.authenticator
+        self._callers = context.authenticator
+        self.users = context.node.users
         self._cross_origin = OriginPolicy(context)
         self._page = {"GET": StatusPage(context, lists).show}
         read = ReadEndpoints(context.registry.catalog, lists)

@@ -2,7 +2,7 @@
 
 A token may be newer than this member's state: a login token whose log index is not applied yet, a
 JWT with a later auth revision, or an unknown long-lived token. The member then catches up with the
-cluster once and looks the token up again (see `kvstore.store.node.auth_barrier`).
+cluster once and looks the token up again (see `kvstore.store.node.users`).
 """
 
 from __future__ import annotations
@@ -63,8 +63,7 @@ class Authenticator:
 
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
-        self._users = node.users
-        self.barrier = node.auth_barrier
+        self.users = node.users
         self._staleness = node.background_tasks.staleness
         self.auth: AuthState = node.users.state
         """The authentication state as of the last applied entry."""
@@ -75,7 +74,7 @@ class Authenticator:
         """The log of what callers do, if it is enabled."""
         self.signed = signed_tokens(config)
         self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, node.clock)
-        self._stale_index = self._users.last_index
+        self._stale_index = self.users.last_index
         """Logins up to this index predate this member's start, so their tokens are invalid."""
         self._last: tuple[Mapping[str, str | bytes], TokenRecord[Principal]] | None = None
         """The metadata and token of the previous call.
@@ -86,7 +85,7 @@ class Authenticator:
         self._certificates: dict[str, Principal] = {}
         self._verified: dict[str, tuple[Principal, float]] = {}
         """Verified signed tokens, with their principals and expiry times."""
-        self._users.subscribe(self._on_auth_change)
+        self.users.subscribe(self._on_auth_change)
 
     async def start(self) -> None:
         """Invalidates logins that the cluster applied while this member was down. Called once,
@@ -101,7 +100,7 @@ class Authenticator:
         except EtcdError as error:
             detach(error)
         else:
-            self._stale_index = self._users.applied_index
+            self._stale_index = self.users.applied_index
             self._tokens.clear()
 
     def _on_auth_change(self, auth: AuthState, logins: Sequence[Login]) -> None:
@@ -135,7 +134,7 @@ class Authenticator:
             if entry is not None:
                 self._last = metadata, entry
                 return entry.holder
-            if index > self._users.applied_index and not caught_up:
+            if index > self.users.applied_index and not caught_up:
                 raise LoginNotAppliedError
         elif token and (principal := self._from_long_lived_token(token, caught_up)) is not None:
             # Even if authentication is disabled here, because it may have just been enabled.
@@ -152,8 +151,7 @@ class Authenticator:
             principal = self.find(source)
         except LoginNotAppliedError:  # the call itself waits for the login to be applied
             return
-        permissions = self.auth.permissions(principal)
-        if permissions is not None:
+        if (permissions := self.auth.permissions(principal)) is not None:
             permissions.require_authenticated()
 
     def _from_certificate(self, source: CredentialSource) -> Principal | None:
@@ -204,7 +202,7 @@ class Authenticator:
         try:
             return self.find(source)
         except LoginNotAppliedError:
-            caught_up = await self.barrier.catch_up()
+            caught_up = await self.users.catch_up()
         if not caught_up and self.auth.enabled:
             raise _UNVERIFIED
         return self.find(source, caught_up=True)

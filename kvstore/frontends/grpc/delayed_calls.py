@@ -18,7 +18,6 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authorization import AccessRule
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
-from kvstore.store.node.auth_barrier import AuthBarrier
 from kvstore.store.node.node import Node
 
 __all__ = (
@@ -114,7 +113,7 @@ async def raise_no_space(node: Node) -> bytes:
 
 async def authorized_stream(
     authorize: Callable[[AccessRule, Call], Awaitable[None]],
-    barrier: AuthBarrier,
+    node: Node,
     rule: AccessRule,
     handler: StreamHandler,
     call: Call,
@@ -127,7 +126,7 @@ async def authorized_stream(
 
     try:
         await authorize(rule, call)
-        messages, first = await barrier.retry_denied(start)
+        messages, first = await node.users.retry_denied(start)
         try:
             if first is not None:
                 yield first

@@ -164,11 +164,8 @@ class Interceptors:
 
     def require_user(self, principal: Principal | None) -> None:
         """Raises if the caller is unauthenticated or its credentials are no longer valid."""
-        auth = self.authenticator.auth
-        if auth.enabled:
-            permissions = auth.permissions(principal)
-            if permissions is not None:
-                permissions.require_authenticated()
+        if (permissions := self._node.users.permissions(principal)) is not None:
+            permissions.require_authenticated()
 
     async def require_admin(self, principal: Principal | None) -> None:
         """Raises unless the caller is an administrator according to the cluster's current
@@ -183,11 +180,8 @@ class Interceptors:
             except EtcdError:
                 if self.authenticator.auth.enabled:
                     raise
-        auth = self.authenticator.auth
-        if auth.enabled:
-            permissions = auth.permissions(principal)
-            if permissions is not None:
-                permissions.require_admin()
+        if (permissions := self._node.users.permissions(principal)) is not None:
+            permissions.require_admin()
 
     def stream(
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
@@ -200,7 +194,7 @@ class Interceptors:
                 self.reject_if_learner()
             requires_leader = self.admit("stream", call.metadata)
             messages = (
-                authorized_stream(self.authorize, node.auth_barrier, rule, handler, call)
+                authorized_stream(self.authorize, node, rule, handler, call)
                 if self._needs_identity()
                 else handler(call)
             )

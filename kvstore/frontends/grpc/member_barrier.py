@@ -31,7 +31,7 @@ class MemberBarrier:
         """Flushes the usage counters to the store. Set by the quota service."""
         node.register_rpc(APPLIED_METHOD, self._handle_applied)
         node.register_rpc(_FLUSH_METHOD, self._handle_flush)
-        node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.auth_barrier.catch_up())
+        node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not

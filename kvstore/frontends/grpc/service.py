@@ -90,7 +90,7 @@ class GrpcService:
         request = parse(kind, call.payload)
         call.payload = b""  # it may be large or contain a password
         try:
-            response = await self._node.auth_barrier.retry_denied(partial(handler, request, call))
+            response = await self._node.users.retry_denied(partial(handler, request, call))
         except ValidationError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"{self.error_prefix}: {error}") from None
         return response if isinstance(response, bytes) else serialize(response, self._header())

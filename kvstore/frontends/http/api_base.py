@@ -13,8 +13,8 @@ from aiohttp import web
 
 from kvstore.audit.request import note_error
 from kvstore.errors import EtcdError, detach
-from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.fast_path import exchange_of
+from kvstore.store.node.users import Users
 
 __all__ = ("NO_HEADERS", "HttpApi", "ApiError", "gzip_body", "plain_text")
 
@@ -38,7 +38,7 @@ class ApiError(Exception):
 class HttpApi(ABC):
     """Base class of an HTTP API. Subclasses handle requests and format their own errors."""
 
-    authenticator: HttpAuthenticator | None = None
+    users: Users | None = None
     """Set by an API that checks permissions itself instead of calling gRPC methods."""
 
     async def handle(self, request: web.Request, *, may_retry: bool = True) -> web.StreamResponse:
@@ -46,8 +46,7 @@ class HttpApi(ABC):
 
         A request that was denied by an outdated authentication state is handled once more.
         """
-        authenticator = self.authenticator if may_retry else None
-        auth = authenticator and authenticator.auth
+        auth = self.users.state if self.users and may_retry else None
         try:
             return await self._respond(request)
         except Exception as error:
@@ -55,7 +54,7 @@ class HttpApi(ABC):
             if isinstance(error, EtcdError) and response is not None:
                 detach(error)
             denied = response is not None and response.status in _DENIALS
-            if not (denied and authenticator and auth and await authenticator.is_outdated(auth)):
+            if not (denied and self.users and auth and await self.users.is_outdated(auth)):
                 if isinstance(error, EtcdError):
                     note_error(error)
                 if response is None:

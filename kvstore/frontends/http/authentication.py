@@ -40,12 +40,6 @@ class HttpAuthenticator:
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
-        self.is_outdated = authenticator.barrier.is_outdated
-
-    @property
-    def auth(self) -> AuthState:
-        """The locally applied authentication state."""
-        return self._authenticator.auth
 
     @property
     def enabled(self) -> bool:
@@ -99,8 +93,7 @@ class HttpAuthenticator:
 
     def require_user(self) -> None:
         """Raises if authentication is enabled and the client is not authenticated."""
-        permissions = self.permissions()
-        if permissions is not None:
+        if (permissions := self.permissions()) is not None:
             permissions.require_authenticated()
 
     def permissions(self) -> UserPermissions | None:
@@ -109,8 +102,7 @@ class HttpAuthenticator:
         Permissions can change while a request waits, so call this just before building the
         response.
         """
-        auth = self._authenticator.auth
-        return auth.permissions(PRINCIPAL.get()) if auth.enabled else None
+        return self._authenticator.users.permissions(PRINCIPAL.get())
 
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"

@@ -47,7 +47,8 @@ class WebUi(HttpApi):
     """The web UI and HTTP API of one member."""
 
     def __init__(self, context: ServerContext) -> None:
-        self._authenticator = self.authenticator = context.authenticator
+        self._authenticator = context.authenticator
+        self.users = context.node.users
         self._logins = LoginCache(context.authenticator, context.calls)
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()

@@ -109,7 +109,7 @@ class DiscoveryService(Collector):
         needs_auth = carries_token(writer.metadata) or authenticator.auth.enabled
         principal = await authenticator.wait(writer) if needs_auth else None
         # The user or a permission may be new, and a denial would close the stream.
-        await authenticator.barrier.is_outdated(authenticator.auth)
+        await authenticator.users.is_outdated(authenticator.auth)
         discovery = await self.discovery()
         return discovery.connect(principal, writer, sotw=sotw)
 

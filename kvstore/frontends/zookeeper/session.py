@@ -297,7 +297,7 @@ class Session(Pipeline):
 
     async def _deny(self, auth: AuthState) -> None:
         """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
-        outdated = await self._node.auth_barrier.is_outdated(auth)
+        outdated = await self._node.users.is_outdated(auth)
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
     def _reject(self, opcode: int) -> None:

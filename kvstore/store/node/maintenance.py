@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
@@ -108,8 +107,7 @@ class BackgroundTasks:
         self.join_checker = JoinChecker(node, running)
         self.relay = LearnerRelay(node, running)
         self.staleness = LearnerStaleness(node)
-        self.quota = QuotaTracker(running.core, partial(self.alarm_soon, rpc_pb2.NOSPACE))
-        running.core.proposals.window_bytes = self.quota.window_bytes
+        self.quota = QuotaTracker(running.core, self.alarm_soon)
         running.join_status = self.join_checker.join_status
         running.on_tick = self.check_quota
         self._tasks: list[asyncio.Task[None]] = []

@@ -18,7 +18,6 @@ from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.auth_barrier import AuthBarrier, is_denied
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
@@ -47,7 +46,7 @@ from kvstore.store.node.results import (
 )
 from kvstore.store.node.status import KeyCount, status_of
 from kvstore.store.node.transport import PeerNetwork
-from kvstore.store.node.users import Users
+from kvstore.store.node.users import Users, is_denied
 from kvstore.store.statemachine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
@@ -92,7 +91,6 @@ class Node:
         self._large_responses = LargeResponses(lambda: self.running.response_worker)
         self._keys = KeyCount(lambda: self.machine, self.range)
         self.users = Users(self, lambda name: self.background_tasks.features.demand(name))
-        self.auth_barrier = AuthBarrier(self)
 
     # ---- lifecycle -------------------------------------------------------------------------
 
@@ -426,9 +424,7 @@ class Node:
         if error is None or not is_denied(error) or not self.leader_id:
             read.done(result, error)
         else:
-            self.auth_barrier.next_round().add_done_callback(
-                lambda _round: self._queue_read(read, False)
-            )
+            self.users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
 
     async def reading(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None

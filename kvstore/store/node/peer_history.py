@@ -64,9 +64,8 @@ class PeerHistoryCheck:
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
         """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
         machine = self._running.core.machine
-        if sender_id in machine.members or not (self._is_first_member or machine.removed_members):
-            return True
-        if sender_id in self._verified:
+        is_known = sender_id in machine.members or sender_id in self._verified
+        if is_known or not (self._is_first_member or machine.removed_members):
             return True
         if not self._closed and sender_id not in self._checks and len(self._checks) < _CHECKS_MAX:
             task = self._loop.create_task(self._try_check(sender_id, urls))
@@ -119,8 +118,9 @@ class PeerHistoryCheck:
 
         Raises ConnectionError if it does not respond.
         """
-        running = self._running
-        reply = await fetch_from_peer(running.network, urls, running.cluster_id, member_id)
+        reply = await fetch_from_peer(
+            self._running.network, urls, self._running.cluster_id, member_id
+        )
         if reply is None:
             raise ConnectionError
         return None if reply.join_status is None else reply.join_status.state is JoinState.REMOVED

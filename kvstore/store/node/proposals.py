@@ -144,9 +144,11 @@ class Proposals:
     @property
     def throttled(self) -> bool:
         """Whether the queue must wait until earlier writes are applied. An alarm never waits."""
-        if len(self._pending) <= len(self._queue) or not self._queue:
-            return False
-        return self._window_left_bytes() <= 0 and not _is_alarm(self._queue[0][1])
+        return (
+            0 < len(self._queue) < len(self._pending)
+            and self._window_left_bytes() <= 0
+            and not _is_alarm(self._queue[0][1])
+        )
 
     def _window_left_bytes(self) -> int:
         pending_cost = self._pending_bytes + _WRITE_OVERHEAD_BYTES * len(self._pending)
@@ -168,10 +170,7 @@ class Proposals:
 
     def enqueue(self, request_id: int, data: bytes) -> None:
         """Queues an entry to be proposed. An alarm goes first, to stop the queued writes too."""
-        if self._queue and _is_alarm(data):
-            self._queue.insert(0, (request_id, data))
-        else:
-            self._queue.append((request_id, data))
+        self._queue.insert(0 if _is_alarm(data) else len(self._queue), (request_id, data))
         self._queued_bytes += len(data)
 
     def take_chunk(self) -> list[tuple[int, bytes]]:
@@ -246,10 +245,7 @@ class Proposals:
 
     def settle(self, request_id: int) -> Pending | None:
         """Removes and returns the pending write with this request ID, or None."""
-        pending = self._pending.pop(request_id, None)
-        if pending is not None:
-            self._pending_bytes -= pending.size_bytes
-        return pending
+        return self._remove(request_id) if request_id in self._pending else None
 
     def _remove(self, request_id: int) -> Pending:
         """Like `settle`, for a write that is known to be pending."""
@@ -260,15 +256,12 @@ class Proposals:
     def expired(self, now: float) -> list[Pending]:
         """Removes and returns the writes that have timed out, and drops them from the queue."""
         limit = now - self._timeout_s
-        timed_out: list[Pending] = []
-        timed_out_ids: set[int] = set()
+        timed_out_ids: dict[int, None] = {}
         for request_id, pending in self._pending.items():
             if pending.started > limit:
                 break
-            timed_out.append(pending)
-            timed_out_ids.add(request_id)
-        for request_id in timed_out_ids:
-            self._remove(request_id)
+            timed_out_ids[request_id] = None
+        timed_out = [self._remove(request_id) for request_id in timed_out_ids]
         if timed_out_ids and self._queue:
             self._queue = [item for item in self._queue if item[0] not in timed_out_ids]
             self._queued_bytes = sum(len(data) for _, data in self._queue)

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvstore.errors import NO_SPACE
-from kvstore.pb.rpc_pb2 import NOSPACE
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmType
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import UNLIMITED_WINDOW_BYTES
 from kvstore.store.statemachine.quota import reserve_bytes
@@ -32,8 +32,9 @@ pages, and can stay just below its quota for long."""
 class QuotaTracker:
     """One member's accounting of the space near its quota."""
 
-    def __init__(self, core: MemberCore, raise_alarm: Callable[[], None]) -> None:
+    def __init__(self, core: MemberCore, raise_alarm: Callable[[AlarmType], None]) -> None:
         self._core = core
+        core.proposals.window_bytes = self._window_bytes
         self._raise_alarm = raise_alarm
         self._may_raise_alarm = True
         """A full queue rejects the alarm too, so it is attempted only once per tick."""
@@ -54,7 +55,7 @@ class QuotaTracker:
     def _writers(self) -> int:
         return max(len(self._core.raft.conf.voters), 1)
 
-    def window_bytes(self) -> int:
+    def _window_bytes(self) -> int:
         """Returns how much data this member may have in flight. Raises the alarm if it is due."""
         left_bytes = self._core.machine.quota_left_bytes
         if left_bytes is None or self._has_alarm:
@@ -62,7 +63,7 @@ class QuotaTracker:
         if left_bytes <= 0:
             if self._may_raise_alarm:
                 self._may_raise_alarm = False
-                self._raise_alarm()
+                self._raise_alarm(NOSPACE)
             return 0
         space_bytes = max(left_bytes, self._reserve_bytes // _MIN_SPACE_DIVISOR)
         return space_bytes // self._writers

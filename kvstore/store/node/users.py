@@ -1,15 +1,21 @@
-"""User management and permission checks for the API front ends."""
+"""User management and permission checks for the API front ends.
+
+A follower applies a change some time after another member has acknowledged it. Before it rejects an
+unknown token or denies a request, it therefore catches up with a linearizable read. Requests that
+succeed never wait. All waiting requests share one read at a time, so a flood of invalid credentials
+costs no more than one reader and cannot fill the read queue.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias, TypeVar
 
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import LEADER_CHANGED, USER_EMPTY, USER_NOT_FOUND, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.interfaces import Proposer, StateReader
+from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.read_queue import Caller, Reading
 from kvstore.store.statemachine import (
@@ -46,15 +52,18 @@ __all__ = (
     "Token",
     "User",
     "Users",
+    "is_denied",
     "normalize_hash",
 )
 
 T = TypeVar("T")
 _Renewals: TypeAlias = Sequence[tuple[Principal | None, int]]
 """Lease IDs, each with the principal that wants to renew it."""
+_READ_ATTEMPTS: Final = 3
+"""A leader change fails the read in flight."""
 
 
-class _Member(StateReader, Proposer, Protocol):
+class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that user management uses."""
 
     running: MemberRuntime
@@ -68,6 +77,11 @@ class _Member(StateReader, Proposer, Protocol):
         caller: Caller | None = None,
         short: bool = False,
     ) -> None: ...
+
+
+def is_denied(error: EtcdError) -> bool:
+    """Returns whether an error means that the caller lacks a user or a permission."""
+    return error.code is Code.PERMISSION_DENIED or error in (USER_EMPTY, USER_NOT_FOUND)
 
 
 def _check_leases(
@@ -98,6 +112,10 @@ class Users:
     def __init__(self, node: _Member, enable_feature: Callable[[str], Awaitable[None]]) -> None:
         self._enable_feature = enable_feature
         self._node = node
+        self._round: asyncio.Task[bool] | None = None
+        """The latest round of catching up."""
+        self._round_started = True
+        """Whether that round has started its read, and so cannot serve further requests."""
 
     @property
     def state(self) -> AuthState:
@@ -143,23 +161,22 @@ class Users:
         result = await self._node.submit(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
 
+    def permissions(self, principal: Principal | None) -> UserPermissions | None:
+        """Returns the client's permissions in the local state, or None if it is unrestricted."""
+        auth = self.state
+        return auth.permissions(principal) if auth.enabled else None
+
     def permit_range(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to read a range."""
-        auth = self.state
-        if auth.enabled:
-            permissions = auth.permissions(principal)
-            if permissions is not None:
-                permissions.read(key, range_end)
+        if (permissions := self.permissions(principal)) is not None:
+            permissions.read(key, range_end)
 
     def permit_writing(
         self, principal: Principal | None, key: bytes, range_end: bytes = b""
     ) -> None:
         """Like `permit_range`, for writing. The write is checked again when it is applied."""
-        auth = self.state
-        if auth.enabled:
-            permissions = auth.permissions(principal)
-            if permissions is not None:
-                permissions.write(key, range_end)
+        if (permissions := self.permissions(principal)) is not None:
+            permissions.write(key, range_end)
 
     def permit_watch(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to watch a range.
@@ -167,15 +184,12 @@ class Users:
         Only the user's permissions are checked, so an expired token does not cancel a watch.
         """
         auth = self.state
-        if auth.enabled:
-            permissions = auth.watch_permissions(principal)
-            if permissions is not None:
-                permissions.read(key, range_end)
+        if auth.enabled and (permissions := auth.watch_permissions(principal)) is not None:
+            permissions.read(key, range_end)
 
     def readable(self, principal: Principal | None, keys: Iterable[bytes]) -> list[bytes]:
         """Returns those of `keys` that the local state allows the client to read."""
-        auth = self.state
-        permissions = auth.permissions(principal) if auth.enabled else None
+        permissions = self.permissions(principal)
         return [key for key in keys if permissions is None or permissions.readable.covers(key, b"")]
 
     async def permit_keys(self, principal: Principal | None, keys: Sequence[bytes]) -> None:
@@ -203,3 +217,64 @@ class Users:
         renewals = [(principal, lease_id) for lease_id in lease_ids]
         denials = await self._node.reading(partial(_denials, renewals), linearizable=True)
         return [each for each, denial in zip(lease_ids, denials, strict=True) if denial is None]
+
+    # ---- catching up -----------------------------------------------------------------------
+
+    def next_round(self) -> asyncio.Task[bool]:
+        """Returns a shared task that applies all changes that were acknowledged before this call.
+
+        Its result is False if there is no quorum. It must not be canceled.
+        """
+        if self._round is None or self._round_started:
+            self._round_started = False
+            self._round = asyncio.get_running_loop().create_task(self._run_round(self._round))
+        return self._round
+
+    async def catch_up(self) -> bool:
+        """Waits for `next_round` and returns its result."""
+        return await asyncio.shield(self.next_round())
+
+    async def is_outdated(self, auth: AuthState) -> bool:
+        """Returns whether the cluster has replaced `auth`, which has denied a request.
+
+        Without a leader, the denial stands.
+        """
+        if auth.enabled and auth is self.state and self._node.leader_id:
+            await self.catch_up()
+        return auth is not self.state
+
+    async def retry_denied(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Runs `attempt`, and runs it once more if it was denied by an outdated state."""
+        auth = self.state
+        try:
+            return await attempt()
+        except EtcdError as error:
+            if not is_denied(error) or not await self.is_outdated(auth):
+                raise
+            detach(error)
+        return await attempt()
+
+    async def _run_round(self, previous: asyncio.Task[bool] | None) -> bool:
+        had_quorum = previous is None or await previous
+        self._round_started = True
+        if not (had_quorum or self._node.leader_id):
+            return False
+        # Wait for an election, but not for the request timeout.
+        read = asyncio.create_task(self._linearize())
+        while not read.done():
+            await asyncio.wait((read,), timeout=self._node.config.election_ms / 1000)
+            if not self._node.leader_id and read.cancel():
+                return False
+        return read.result()
+
+    async def _linearize(self) -> bool:
+        for _ in range(_READ_ATTEMPTS):
+            try:
+                await self._node.linearize()
+            except EtcdError as error:
+                detach(error)
+                if error != LEADER_CHANGED:
+                    break
+            else:
+                return True
+        return False

@@ -211,24 +211,13 @@ class PeerServer:
         _LOG.warning(text, *values)
 
 
-class InboundConnection(FramedConnection):
-    """A connection accepted from another member."""
+class _AcceptedConnection(FramedConnection):
+    """An accepted connection, which is registered with its server and has a handshake timeout."""
 
-    def __init__(self, server: PeerServer, peers: _Transport) -> None:
+    def __init__(self, server: PeerServer) -> None:
         super().__init__()
         self._server = server
-        self._peers = peers
-        self._local = peers.local
-        self._member_id = peers.local.member_id
-        self.hello: Hello | None = None
-        """The peer's handshake, or None before it has been received."""
-        self._reception: SnapshotReception | None = None
-        self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._received_bytes: FastCounter | None = None
-        self._reports: Acknowledger | None = None
-
-    # ---- the connection --------------------------------------------------------------------
 
     def opened(self) -> None:
         if not self._server.register(self):
@@ -237,6 +226,33 @@ class InboundConnection(FramedConnection):
         self._timer = asyncio.get_running_loop().call_later(
             DIAL_TIMEOUT_S, self.abort, "handshake timed out"
         )
+
+    def ended(self, reason: str) -> None:
+        self._stop_timer()
+        self._server.lost(self)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class InboundConnection(_AcceptedConnection):
+    """A connection accepted from another member."""
+
+    def __init__(self, server: PeerServer, peers: _Transport) -> None:
+        super().__init__(server)
+        self._peers = peers
+        self._local = peers.local
+        self._member_id = peers.local.member_id
+        self.hello: Hello | None = None
+        """The peer's handshake, or None before it has been received."""
+        self._reception: SnapshotReception | None = None
+        self._calls: set[asyncio.Task[None]] = set()
+        self._received_bytes: FastCounter | None = None
+        self._reports: Acknowledger | None = None
+
+    # ---- the connection --------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
@@ -264,9 +280,8 @@ class InboundConnection(FramedConnection):
             raise FrameError(f"unexpected frame kind {kind}")
 
     def ended(self, reason: str) -> None:
-        self._stop_timer()
+        super().ended(reason)
         self._reports = None  # breaks a reference cycle
-        self._server.lost(self)
         for task in self._calls:
             task.cancel()
         if self._reception is not None:
@@ -290,11 +305,6 @@ class InboundConnection(FramedConnection):
             _LOG.warning("closed the connection from member %x: %s", sender, reason)
         else:
             _LOG.debug("the connection from member %x closed: %s", self.hello.sender, reason)
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     # ---- the handshake ---------------------------------------------------------------------
 
@@ -405,25 +415,15 @@ class InboundConnection(FramedConnection):
             self.write(data)
 
 
-class BootstrapConnection(FramedConnection):
+class BootstrapConnection(_AcceptedConnection):
     """A connection accepted before this member has bootstrapped.
 
     Only queries from other members with no data get a response. All others must retry.
     """
 
     def __init__(self, server: PeerServer, respond: ClusterQueryHandler) -> None:
-        super().__init__()
-        self._server = server
+        super().__init__(server)
         self._respond = respond
-        self._timer: asyncio.TimerHandle | None = None
-
-    def opened(self) -> None:
-        if not self._server.register(self):
-            self.abort("too many connections")
-            return
-        self._timer = asyncio.get_running_loop().call_later(
-            DIAL_TIMEOUT_S, self.abort, "handshake timed out"
-        )
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         if kind == FrameKind.CLUSTER_REQUEST:
@@ -434,8 +434,3 @@ class BootstrapConnection(FramedConnection):
             self._server.on_early_hello(read_hello(fields))
             self.write(frame(FrameKind.REFUSED, NOT_BOOTSTRAPPED))
         self.close("response sent")
-
-    def ended(self, reason: str) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._server.lost(self)

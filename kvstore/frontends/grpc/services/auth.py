@@ -69,9 +69,8 @@ class AuthService(GrpcService):
         That is no denial, and so does not make them catch up.
         """
         users = self._node.users
-        was_enabled = users.state.enabled
         revision = await users.change(change, serialize(request), call.principal)
-        if self._members is not None and (was_enabled or users.state.enabled):
+        if self._members is not None and (users.state.enabled or change is AuthChange.DISABLE):
             await self._members.catch_up()
         return self._node.header(revision)
 

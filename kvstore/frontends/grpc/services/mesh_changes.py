@@ -128,8 +128,7 @@ class MeshChanges:
         if not has_later_kinds(loaded):
             return loaded
         await self._catalog.catch_up()
-        auth = self._node.users.state
-        permissions = auth.permissions(call.principal) if auth.enabled else None
+        permissions = self._node.users.permissions(call.principal)
         stored = dict(self._catalog.documents.by_key)
         return await self._threads.run(
             lambda: without_denied(loaded, permissions, stored, writes=writes)
@@ -189,8 +188,7 @@ class MeshChanges:
         self, call: Call, current: CurrentResources, values: NewValues
     ) -> None:
         """Raises unless the user may change the EndpointSlices among these values."""
-        auth = self._node.users.state
-        permissions = auth.permissions(call.principal) if auth.enabled else None
+        permissions = self._node.users.permissions(call.principal)
         if permissions is not None:
             await self._threads.run(partial(_check_slices, permissions, current, values))
 

@@ -143,8 +143,7 @@ async def readable_by(
     """Returns a snapshot of everything that a user may read."""
     await catalog.vacant.load()
     snapshot = await config.snapshot()
-    auth = users.state
-    permissions = auth.permissions(principal) if auth.enabled else None
+    permissions = users.permissions(principal)
     services: dict[ServiceName, RegisteredService] = {}
     count = 0
     for service in list(catalog.services.values()):

@@ -100,8 +100,7 @@ class MeshQueries:
             scope = Scope(messages.namespace_of(request.namespace), self._config.domain)
             files = messages.files_of(request.files)
             loaded = await self._threads.run(partial(load, files, scope))
-            auth = self._users.state
-            permissions = auth.permissions(call.principal) if auth.enabled else None
+            permissions = self._users.permissions(call.principal)
             loaded = without_denied(loaded, permissions, {}, writes=False)
             keys: KeyRanges = [(each.document.key, b"") for each in loaded.documents]
         else:

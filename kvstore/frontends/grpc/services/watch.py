@@ -112,7 +112,7 @@ class _WatchSession:
             self._permit(request, await self._authenticator.wait(self._writer))
 
         try:
-            await self._authenticator.barrier.retry_denied(authorize)
+            await self._users.retry_denied(authorize)
             self._stream.request(request)
         except EtcdError as error:
             self._reject(request, error)

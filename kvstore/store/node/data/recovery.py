@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
@@ -44,7 +43,7 @@ from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, 
 __all__ = ("RaftStartState", "apply_log", "recover", "force_single_member")
 
 _LOG = logging.getLogger(__name__)
-_FORCED: Final = 0
+_FORCED = 0
 """The request ID of the membership changes of --force-new-cluster. No request has this ID."""
 
 

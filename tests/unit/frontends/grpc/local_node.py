@@ -18,7 +18,6 @@ from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import Call
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.auth_barrier import AuthBarrier
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack
@@ -111,7 +110,6 @@ class LocalNode:
         self.metrics = Metrics()
         self.calls = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
-        self.auth_barrier = AuthBarrier(self)  # type: ignore[arg-type]
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),
             renew_if_permitted=self._renew_if_permitted,
