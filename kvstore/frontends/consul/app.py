@@ -84,6 +84,7 @@ class Router(HttpApi):
 
     def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
         self._context = context
+        self.users = context.node.users
         self._forwarder = DatacenterForwarder(context)
         self._cross_origin = OriginPolicy(context)
         self._exact: dict[str, dict[str, Handler]] = {}

@@ -113,15 +113,24 @@ async def raise_no_space(node: Node) -> bytes:
 
 async def authorized_stream(
     authorize: Callable[[AccessRule, Call], Awaitable[None]],
+    node: Node,
     rule: AccessRule,
     handler: StreamHandler,
     call: Call,
 ) -> AsyncIterator[bytes]:
     """Authorizes the caller, then yields the messages of the stream."""
+
+    async def start() -> tuple[AsyncIterator[bytes], bytes | None]:
+        messages = handler(call)
+        return messages, await anext(messages, None)
+
     try:
         await authorize(rule, call)
-        messages = handler(call)
+        messages, first = await node.users.retry_denied(start)
         try:
+            if first is not None:
+                yield first
+                del first  # It may be large, and the stream may stay open for long.
             async for message in messages:
                 yield message
         finally:

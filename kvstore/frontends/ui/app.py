@@ -48,6 +48,7 @@ class WebUi(HttpApi):
 
     def __init__(self, context: ServerContext) -> None:
         self._authenticator = context.authenticator
+        self.users = context.node.users
         self._logins = LoginCache(context.authenticator, context.calls)
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()

@@ -50,7 +50,7 @@ from kvstore.store.node.results import (
 )
 from kvstore.store.node.status import KeyCount, status_of
 from kvstore.store.node.transport import PeerNetwork
-from kvstore.store.node.users import Users
+from kvstore.store.node.users import Users, is_denied
 from kvstore.store.statemachine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
@@ -423,8 +423,21 @@ class Node:
         if linearizable and running.space.fenced:
             done(None, self.fenced_error)
             return
-        running.core.read(Read(start, done, caller, short), linearizable=linearizable)
-        running.loop.wake()
+        read = Read(start, done, caller, short)
+        if not linearizable and caller is not None and self.machine.auth.enabled:
+            read = Read(start, partial(self._retry_denied, read), caller, short)
+        self._queue_read(read, linearizable)
+
+    def _queue_read(self, read: Read, linearizable: bool) -> None:
+        self.running.core.read(read, linearizable=linearizable)
+        self.running.loop.wake()
+
+    def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
+        """Completes a local read, or runs it again after catching up if it was denied."""
+        if error is None or not is_denied(error) or not self.leader_id:
+            read.done(result, error)
+        else:
+            self.users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
 
     async def reading(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
