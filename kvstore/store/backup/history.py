@@ -119,8 +119,10 @@ def records_up_to(file: BoltFile, revision: int | None) -> Iterator[tuple[bytes,
     return (record for record in records if _main_revision(record[0]) <= revision)
 
 
-def keys_at(file: BoltFile, path: Path, prefix: bytes, revision: int) -> dict[bytes, KeyValue]:
-    """Returns the keys with a prefix as of a revision. Raises SnapshotCorruptError."""
+def keys_at(
+    file: BoltFile, path: Path, prefix: bytes | tuple[bytes, ...], revision: int
+) -> dict[bytes, KeyValue]:
+    """Returns the keys with any of some prefixes as of a revision. Raises SnapshotCorruptError."""
     keys: dict[bytes, KeyValue] = {}
     for stored, value in records_up_to(file, revision):
         try:

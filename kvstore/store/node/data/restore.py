@@ -134,7 +134,7 @@ class _Imported(NamedTuple):
 
 
 def read_prefix(
-    backup: Path | IO[bytes], prefix: bytes, target: Target | None = None
+    backup: Path | IO[bytes], prefix: bytes | tuple[bytes, ...], target: Target | None = None
 ) -> tuple[int, dict[bytes, KeyValue]]:
     """Returns a target's revision and the keys with a prefix at that time. Raises RestoreError."""
     with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
