@@ -20,6 +20,7 @@ _PUBLIC_TEXT: Final = frozenset(
         *("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"),
         *("listen-peer-urls", "listen-consul", "listen-eureka", "listen-zookeeper", "listen-dns"),
         *("advertise-client-urls", "initial-advertise-peer-urls"),
+        *("consul-kv-prefix", "zookeeper-prefix"),
     }
 )
 """The text flags whose values are reported. Any other, including a future one, is redacted."""
