@@ -1,7 +1,9 @@
 """Compares a prefix in a running cluster with its keys in a backup, and writes the difference.
 
-Each write is conditional on the key being unchanged since the comparison, so a concurrent write is
-never overwritten. The restore keeps no state: running it again compares again and resumes.
+Each key is compared and written by the rule of its owner (see `owned_keys`). A write is conditional
+on the key being unchanged since the comparison, so a concurrent write is never overwritten.
+
+The restore keeps no state: running it again compares again and resumes.
 """
 
 from __future__ import annotations
@@ -9,21 +11,33 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore import client
-from kvstore.errors import REQUEST_TOO_LARGE, Code
+from kvstore.cli.context import as_bytes
+from kvstore.cli.exits import CliError, bad_args
+from kvstore.cli.key_writer import (
+    CHANGED,
+    READ_KEYS,
+    TOO_LARGE,
+    batches,
+    message_of,
+    pending_writes,
+    write,
+)
+from kvstore.cli.owned_keys import OwnedKeys
+from kvstore.model.key_copies import Copy, Excluded
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = ("Action", "Difference", "PrefixOptions", "apply", "compare")
+__all__ = ("Action", "Difference", "PrefixOptions", "Selection", "apply", "compare")
 
-_INTERNAL_PREFIX: Final = b"/kvstore/"
 _PAGE_KEYS: Final = 5_000
-_READ_KEYS: Final = 32
-"""Values per response. The member builds a response in memory, and a value can be 1.5 MiB."""
 _BATCH_KEYS: Final = 64
-"""Half the default --max-txn-ops, which also counts the operations of nested transactions."""
+"""Half the default --max-txn-ops, because a Consul key or a node often needs two writes."""
 _BATCH_BYTES: Final = 512 * 1024
+_ATTEMPTS: Final = 500
+"""A ZooKeeper node conflicts with every client that creates or deletes one of its siblings."""
+_LEASE_ENDED: Final = "its lease has ended"
 
 
 class Action(StrEnum):
@@ -45,50 +59,113 @@ class PrefixOptions(NamedTuple):
     with_leased_keys: bool = False
 
 
+class Selection(NamedTuple):
+    """The keys to restore: those with a prefix, or a ZooKeeper subtree among them."""
+
+    prefix: bytes
+    owned: OwnedKeys
+    subtree: str = ""
+
+    @classmethod
+    def of(cls, cluster: client.Client, options: Mapping[str, Any]) -> Selection:
+        """Returns what the command's options select. Raises CliError if it cannot be restored."""
+        owned = OwnedKeys.of(cluster, options)
+        if (path := options["zookeeper_path"]) is not None:
+            path = path[:1] + path[1:].removesuffix("/")
+            if owned.znodes.keys.path_of(owned.znodes.keys.node(path)) is None:
+                raise bad_args(f"invalid --zookeeper-path {path!r}; use a path such as /config")
+            return cls(owned.znodes.keys.nodes, owned, path)
+        if (path := options["consul_path"]) is not None:
+            return cls(owned.consul + as_bytes(path.removeprefix("/")), owned)
+        if isinstance(rule := owned.row(prefix := as_bytes(options["prefix"])).restore, Excluded):
+            raise CliError(f"cannot restore a key with prefix {options['prefix']!r}: {rule.reason}")
+        return cls(prefix, owned)
+
+    def contains(self, key: bytes) -> bool:
+        """Returns whether a key is selected."""
+        path = self.owned.znodes.keys.path_of(key) if self.subtree else ""
+        return key.startswith(self.prefix) and (
+            not self.subtree or f"{path}/".startswith(f"{self.subtree.rstrip('/')}/")
+        )
+
+    def saved_prefixes(self) -> tuple[bytes, ...]:
+        """Returns the prefixes to read from the backup."""
+        rows = [row for row in self.owned.rows if row.prefix.startswith(self.prefix)]
+        return self.prefix, *(
+            each for row in (self.owned.row(self.prefix), *rows) for each in row.companions
+        )
+
+
 class Difference(NamedTuple):
-    """A key whose value or lease in the cluster is not that in the backup."""
+    """A key that is not the same in the cluster as in the backup."""
 
     key: bytes
     saved: KeyValue | None
-    live: client.KeyValue | None
+    live: KeyValue | None
     action: Action
-    reason: str = ""
+    reason: str
     """Why the key is not restored."""
+    copy: Copy
 
 
 def compare(
-    cluster: client.Client, prefix: bytes, saved: Mapping[bytes, KeyValue], options: PrefixOptions
+    cluster: client.Client,
+    prefix: bytes | Selection,
+    saved: Mapping[bytes, KeyValue],
+    options: PrefixOptions,
 ) -> list[Difference]:
-    """Returns the differences in key order."""
+    """Returns the differences in the order in which they must be written.
+
+    It writes them in memory, so that each decision takes the earlier ones into account.
+    """
+    selection = prefix if isinstance(prefix, Selection) else Selection(prefix, OwnedKeys())
 
     @cache
     def lease_exists(lease: int) -> bool:
         return cluster.lease_time_to_live(lease).ttl_s >= 0
 
-    def difference(key: bytes, old: KeyValue | None, live: client.KeyValue | None) -> Difference:
-        if key.startswith(_INTERNAL_PREFIX) and not prefix.startswith(_INTERNAL_PREFIX):
-            reason = "internal key; restore it with a prefix that starts with /kvstore/"
-        elif old is None and not options.delete_extra:
-            reason = "not in the backup; see --delete-extra"
-        elif live is not None and options.only_missing:
-            reason = "exists, and --only-missing is set"
-        elif any(kv and kv.lease for kv in (old, live)) and not options.with_leased_keys:
-            reason = "has a lease; see --with-leased-keys"
-        elif old is not None and old.lease and not lease_exists(old.lease):
-            reason = "its lease has ended"
-        else:
-            action = Action.DELETE if old is None else Action.UPDATE if live else Action.CREATE
-            return Difference(key, old, live, action)
-        return Difference(key, old, live, Action.SKIP, reason)
+    def skip_reason(copy: Copy, live: KeyValue | None) -> str:
+        old, scope = copy.original, selection.owned.row(copy.key).scope
+        if isinstance(copy.rule, Excluded):
+            return copy.rule.reason
+        if not selection.prefix.startswith(scope):
+            return f"internal key; restore it with a prefix that starts with {scope.decode()}"
+        if old is None and not options.delete_extra:
+            return "not in the backup; see --delete-extra"
+        if live is not None and options.only_missing:
+            return "exists, and --only-missing is set"
+        if reason := copy.rule.skip_reason(pending, copy):
+            return reason
+        if any(kv and kv.lease for kv in (old, live)) and not options.with_leased_keys:
+            return "has a lease; see --with-leased-keys"
+        return _LEASE_ENDED if copy.lease and not lease_exists(copy.lease) else ""
 
-    missing = dict(saved)
-    differences = []
-    for live in _scan(cluster, prefix):
-        old = missing.pop(live.key, None)
-        if old is None or (old.value, old.lease) != (live.value, live.lease):
-            differences.append(difference(live.key, old, live))
-    differences += (difference(key, old, None) for key, old in missing.items())
-    return sorted(differences, key=lambda each: each.key)
+    def copy_of(key: bytes) -> Copy:
+        rule, old = selection.owned.row(key).restore, saved.get(key)
+        return Copy(key, old, rule, key, rule, saved.get, old.lease if old else 0)
+
+    current: dict[bytes, KeyValue | None] = dict.fromkeys(filter(selection.contains, saved))
+    for kv in (each for each in _scan(cluster, selection.prefix) if selection.contains(each.key)):
+        old, rule = saved.get(kv.key), selection.owned.row(kv.key).restore
+        is_same = old is not None and (old.value, old.lease) == (kv.value, kv.lease)
+        if is_same and len(rule.related(kv.key)) == 1:  # no other key can make a difference
+            del current[kv.key]
+        else:
+            current[kv.key] = message_of(kv)
+    copies = sorted(map(copy_of, current), key=lambda copy: (copy.rule.order(copy), copy.key))
+    pending = pending_writes(cluster, copies)
+    pending.loaded |= current
+    differences: dict[bytes, Difference] = {}
+    for copy in (
+        each for each in copies if not each.rule.derived and each.rule.differs(pending, each)
+    ):
+        for each in (*copy.rule.prerequisites(pending, copy), copy):
+            pending.reads.clear()
+            live = pending.get(each.key)
+            differences[each.key] = _difference(each, live, reason := skip_reason(each, live))
+            if not reason:
+                each.rule.write(pending, each)
+    return list(differences.values())
 
 
 def _scan(cluster: client.Client, prefix: bytes) -> Iterator[client.KeyValue]:
@@ -96,8 +173,8 @@ def _scan(cluster: client.Client, prefix: bytes) -> Iterator[client.KeyValue]:
     start, end = prefix, client.prefix_end(prefix)
     while True:
         page = cluster.range(start, range_end=end, limit=_PAGE_KEYS, keys_only=True)
-        for first in range(0, len(page.kvs), _READ_KEYS):
-            stop = page.kvs[first : first + _READ_KEYS][-1].key + b"\0"
+        for first in range(0, len(page.kvs), READ_KEYS):
+            stop = page.kvs[first : first + READ_KEYS][-1].key + b"\0"
             yield from cluster.range(start, range_end=stop).kvs
             start = stop
         if not page.more:
@@ -105,61 +182,29 @@ def _scan(cluster: client.Client, prefix: bytes) -> Iterator[client.KeyValue]:
 
 
 def apply(cluster: client.Client, differences: Sequence[Difference]) -> Iterator[Difference]:
-    """Writes the differences in batches, and yields each with its outcome."""
-    batch: list[Difference] = []
-    size = 0
-    for each in differences:
-        if each.action is Action.SKIP:
-            yield each
-            continue
-        cost = 2 * len(each.key) + (len(each.saved.value) if each.saved else 0)
-        if batch and (len(batch) == _BATCH_KEYS or size + cost > _BATCH_BYTES):
-            yield from _write(cluster, batch)
-            batch, size = [], 0
-        batch.append(each)
-        size += cost
-    if batch:
-        yield from _write(cluster, batch)
+    """Yields the skipped differences. Then writes the others, and yields each with its outcome."""
+    yield from (each for each in differences if each.action is Action.SKIP)
+    planned = {each.key: each for each in differences if each.action is not Action.SKIP}
+    for batch in batches((each.copy for each in planned.values()), _BATCH_KEYS, _BATCH_BYTES):
+        for copy, reason in _write(cluster, batch):
+            # A ZooKeeper container can disappear meanwhile, and is then created again.
+            yield _difference(copy, planned[copy.key].live if copy.key in planned else None, reason)
 
 
-def _write(cluster: client.Client, batch: Sequence[Difference]) -> Iterator[Difference]:
+def _write(cluster: client.Client, batch: Sequence[Copy]) -> Iterator[tuple[Copy, str]]:
+    remaining = {copy.key: copy for copy in batch}
     try:
-        result = cluster.txn().then(*map(_conditional_write, batch)).commit()
-    except client.KvError as error:
-        too_large = _is_too_large(error)
-        if not (
-            too_large or isinstance(error, client.LeaseNotFoundError | client.InvalidRequestError)
-        ):
-            raise
-        # Nothing was written. Smaller batches isolate the key, or fit the cluster's limits.
-        if len(batch) > 1:
-            yield from _write(cluster, batch[: len(batch) // 2])
-            yield from _write(cluster, batch[len(batch) // 2 :])
-        elif isinstance(error, client.LeaseNotFoundError):
-            yield batch[0]._replace(action=Action.SKIP, reason="its lease has ended")
-        elif too_large:
-            reason = "too large; raise the cluster's --max-request-bytes"
-            yield batch[0]._replace(action=Action.FAILED, reason=reason)
-        else:
-            raise
-        return
-    for each, response in zip(batch, result.responses, strict=True):
-        assert isinstance(response, client.TxnResult)
-        if response.succeeded:
-            yield each
-        else:
-            yield each._replace(action=Action.CONFLICT, reason="changed during the restore")
+        for copy, reason in write(cluster, batch, 2 * _BATCH_KEYS, _ATTEMPTS):
+            remaining.pop(copy.key, None)
+            yield copy, reason
+    except client.LeaseNotFoundError:
+        for copy in remaining.values():
+            yield from _write(cluster, [copy]) if batch[1:] else [(copy, _LEASE_ENDED)]
 
 
-def _is_too_large(error: client.KvError) -> bool:
-    """Returns whether the member or its gRPC layer rejected a request for its size."""
-    return error.message == REQUEST_TOO_LARGE.message or (
-        error.code == Code.RESOURCE_EXHAUSTED and "larger than max" in error.message
-    )
-
-
-def _conditional_write(difference: Difference) -> client.Txn:
-    key, saved, live = difference.key, difference.saved, difference.live
-    write = client.Delete(key) if saved is None else client.Put(key, saved.value, lease=saved.lease)
-    unchanged = client.ModRevision(key) == (live.mod_revision if live else 0)
-    return client.Txn().when(unchanged).then(write)
+def _difference(copy: Copy, live: KeyValue | None, reason: str) -> Difference:
+    action = Action.DELETE if copy.original is None else Action.UPDATE if live else Action.CREATE
+    if reason:
+        action = {CHANGED: Action.CONFLICT, TOO_LARGE: Action.FAILED}.get(reason, Action.SKIP)
+    copy = copy._replace(expected_revision=live.mod_revision if live else 0)
+    return Difference(copy.key, copy.original, live, action, reason, copy)

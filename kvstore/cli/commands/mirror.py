@@ -3,6 +3,8 @@
 Leased keys are also leased at the destination. Keys with the same TTL share one destination lease,
 because expirations at the source are replicated as deletes anyway. These leases are renewed only
 while the source responds: if it is down, the owners of its leases may be down too.
+
+Each key is written by the rule that its name has at the destination (see `owned_keys`).
 """
 
 from __future__ import annotations
@@ -10,16 +12,21 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any, Final
 
 import click
 
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
+from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, write
 from kvstore.cli.options import CleanUpCommand
+from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.passwords import split_user
+from kvstore.model.key_copies import Copy, Excluded, PendingWrites
 
 __all__ = ("make_mirror",)
 
@@ -27,6 +34,8 @@ _PROGRESS_INTERVAL_S = 30.0
 _TTL_CACHE_MAX: Final = 100_000
 _RENEWALS: Final = 3
 """Number of renewals per TTL."""
+_BATCH_BYTES: Final = 4 * 1024 * 1024
+"""More than any revision that a client writes with the default --max-request-bytes."""
 
 
 @click.command(
@@ -72,6 +81,26 @@ _RENEWALS: Final = 3
     type=click.BOOL,
     help="Connect to the destination without TLS.  [default: true]",
 )
+@click.option(
+    "--consul-kv-prefix",
+    metavar="PREFIX",
+    help="The source's --consul-kv-prefix, if it cannot be queried.",
+)
+@click.option(
+    "--zookeeper-prefix",
+    metavar="PREFIX",
+    help="The source's --zookeeper-prefix, if it cannot be queried.",
+)
+@click.option(
+    "--dest-consul-kv-prefix",
+    metavar="PREFIX",
+    help="The destination's --consul-kv-prefix, if it cannot be queried.",
+)
+@click.option(
+    "--dest-zookeeper-prefix",
+    metavar="PREFIX",
+    help="The destination's --zookeeper-prefix, if it cannot be queried.",
+)
 @click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
 @click.pass_obj
 def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
@@ -79,6 +108,9 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
 
     Leased keys are also leased at the destination. After mirroring stops, they expire with their
     TTL unless their owners write them again.
+
+    Consul and ZooKeeper sessions, their locks and ephemeral nodes are not mirrored, and those of
+    the destination are not changed. The first key that is skipped for each reason is reported.
 
     Prints the number of keys written every 30 seconds.
     """
@@ -90,11 +122,18 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
     prefix = as_bytes(options["prefix"])
     dest_prefix = as_bytes(options["dest_prefix"]) or (b"" if options["no_dest_prefix"] else prefix)
     with _destination(session, endpoint, options) as destination:
+        owned = OwnedKeys.of(session.client, options), OwnedKeys.of(destination, options, "dest-")
+        if isinstance(rule := owned[1].row(dest_prefix).mirror, Excluded):
+            raise CliError(
+                f"cannot mirror a key with prefix {dest_prefix.decode(errors='replace')!r}: "
+                f"{rule.reason}"
+            )
         mirror = _Mirror(
             session,
             destination,
             prefix,
             dest_prefix,
+            owned,
             max_ops=options["max_txn_ops"],
             leased=not options["without_leased_keys"],
         )
@@ -123,16 +162,6 @@ def _destination(session: Session, endpoint: str, options: dict[str, Any]) -> cl
     )
 
 
-class _Change(NamedTuple):
-    """A put or delete to apply at the destination."""
-
-    key: bytes
-    value: bytes | None
-    """None for a delete."""
-    lease: int = 0
-    """The key's lease ID at the source."""
-
-
 class _Mirror:
     """Replicates keys from a source cluster to a destination cluster."""
 
@@ -142,15 +171,20 @@ class _Mirror:
         destination: client.Client,
         prefix: bytes,
         dest_prefix: bytes,
+        owned: tuple[OwnedKeys, OwnedKeys],
         *,
         max_ops: int,
         leased: bool,
     ) -> None:
-        """If `leased` is true, keys attached to a lease are mirrored too."""
+        """`owned` describes the source and the destination. If `leased` is true, keys attached to
+        a lease are mirrored too."""
         self._source = session.client
         self._destination = destination
         self._prefix = prefix
         self._dest_prefix = dest_prefix
+        self._source_owned, self._dest_owned = owned
+        self._reported: set[str] = set()
+        """The reasons for which a key has been skipped."""
         self._max_ops = max_ops
         self._leased = leased
         self._total = 0
@@ -179,7 +213,7 @@ class _Mirror:
             )
             revision = revision or page.header.revision
             selected = (kv for kv in page.kvs if (self._leased if kv.lease else not leased_only))
-            self._send([self._put(kv) for kv in selected])
+            self._send([self._copy(kv.key, kv) for kv in selected], revision)
             if not page.more:
                 return revision
             start = page.kvs[-1].key + b"\0"
@@ -203,62 +237,71 @@ class _Mirror:
             ) from None
 
     def _send_events(self, events: Sequence[client.Event]) -> None:
-        """Sends events in order, with one transaction per revision unless --max-txn-ops splits
-        it."""
-        pending: list[_Change] = []
-        revision = 0
-        for event in events:
-            if event.kv.mod_revision != revision and pending:
-                self._send(pending)
-                pending = []
-            revision = event.kv.mod_revision
-            pending += self._changes(event)
-        self._send(pending)
+        """Sends events in order, with one transaction per revision unless a limit splits it."""
+        for revision, group in groupby(events, lambda event: event.kv.mod_revision):
+            copies: list[Copy] = []
+            changes = (copy for event in group for copy in self._changes(event))
+            for _, run in groupby(changes, lambda copy: copy.original is None):
+                # A range deletion lists a ZooKeeper node before its children.
+                copies += sorted(run, key=lambda copy: min(copy.rule.order(copy), 0))
+            self._send(copies, revision)
 
-    def _changes(self, event: client.Event) -> Iterable[_Change]:
+    def _changes(self, event: client.Event) -> Iterable[Copy]:
         """Returns the change for an event, or nothing if the key is not mirrored."""
         if not event.is_delete and (self._leased or not event.kv.lease):
-            return (self._put(event.kv),)
+            return (self._copy(event.kv.key, event.kv),)
         before = event.prev_kv
         if not self._leased and (event.is_create or (before is not None and before.lease)):
             return ()  # never mirrored; its owner may have written it to the destination
-        return (_Change(self._renamed(event.kv.key), None),)
+        return (self._copy(event.kv.key, None),)
 
-    def _put(self, kv: client.KeyValue) -> _Change:
-        return _Change(self._renamed(kv.key), kv.value, kv.lease)
+    def _copy(self, key: bytes, kv: client.KeyValue | None) -> Copy:
+        """Returns a put or, without `kv`, a deletion. `_prepared` completes it."""
+        renamed = self._dest_prefix + key.removeprefix(self._prefix)
+        rule, source_rule = self._dest_owned.row(renamed).mirror, self._source_owned.row(key).mirror
+        return Copy(renamed, message_of(kv) if kv else None, rule, key, source_rule, lambda _: None)
 
-    def _renamed(self, key: bytes) -> bytes:
-        return self._dest_prefix + key.removeprefix(self._prefix)
-
-    def _send(self, changes: Sequence[_Change]) -> None:
-        for first in range(0, len(changes), self._max_ops):
-            part = changes[first : first + self._max_ops]
+    def _send(self, copies: Sequence[Copy], revision: int) -> None:
+        """Writes copies of the source's keys at a revision."""
+        for batch in batches(copies, self._max_ops, _BATCH_BYTES):
             lost = False
             while True:
                 try:
                     if lost:
                         self._refresh_leases()
-                    operations = [each for change in part for each in self._operations(change)]
-                    if operations:
-                        self._destination.txn().then(*operations).commit()
+                    prepared = list(self._prepared(batch, revision))
+                    for copy, reason in write(self._destination, prepared, self._max_ops):
+                        self._count(copy, reason)
                     break
                 except client.LeaseNotFoundError:
                     lost = True
                 except client.UnavailableError:
                     # The writes are idempotent, and blocking here preserves their order.
                     time.sleep(1.0)
-            self._total += len(operations)
             self._renew()
 
-    def _operations(self, change: _Change) -> Iterable[client.Put | client.Delete]:
-        if change.value is None:
-            return (client.Delete(change.key),)
-        if not change.lease:
-            return (client.Put(change.key, change.value),)
-        ttl_s = self._ttl_s(change.lease)
-        if ttl_s <= 0:
-            return ()  # the lease has expired, and its delete event will follow
-        return (client.Put(change.key, change.value, lease=self._lease(ttl_s)),)
+    def _prepared(self, copies: Sequence[Copy], revision: int) -> Iterator[Copy]:
+        """Adds the destination's leases, and access to the source's other keys."""
+        source = PendingWrites(
+            partial(load, self._source, revision=revision),
+            (key for copy in copies for key in copy.source_rule.related(copy.source_key)),
+        )
+        for copy in copies:
+            if not (copy.original and copy.original.lease) or isinstance(copy.rule, Excluded):
+                yield copy._replace(source=source.get)
+            # If the lease has expired, its delete event will follow.
+            elif (ttl_s := self._ttl_s(copy.original.lease)) > 0:
+                yield copy._replace(source=source.get, lease=self._lease(ttl_s))
+
+    def _count(self, copy: Copy, reason: str) -> None:
+        """Counts a written key, or reports a skipped one."""
+        key = copy.key.decode(errors="replace")
+        if reason == TOO_LARGE:
+            raise CliError(f"cannot mirror {key!r} to the destination: {reason}")
+        self._total += not reason
+        if reason and not copy.rule.derived and reason not in self._reported:
+            self._reported.add(reason)
+            click.echo(f"Skipping {key!r} and similar keys: {reason}", err=True)
 
     # ---- leases ----------------------------------------------------------------------------
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import base64
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.backup_sources import BackupSource, source_options
-from kvstore.cli.context import Session, as_bytes, single_argument
+from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand
@@ -22,6 +22,12 @@ if TYPE_CHECKING:
 
 __all__ = ("restore_prefix",)
 
+_SELECTORS: Final = {
+    "prefix": "keys with prefix",
+    "consul_path": "Consul keys with prefix",
+    "zookeeper_path": "ZooKeeper node",
+}
+
 
 @click.command(
     "restore-prefix",
@@ -29,9 +35,14 @@ __all__ = ("restore_prefix",)
     examples=(
         "kvstore snapshot restore-prefix backup.db --prefix=app/ --dry-run",
         "kvstore snapshot restore-prefix s3://bucket/prod --prefix=app/ --to-revision=1041",
+        "kvstore snapshot restore-prefix backup.db --zookeeper-path=/config",
     ),
 )
-@click.option("--prefix", required=True, help="Prefix of the keys to restore.")
+@click.option("--prefix", help="Prefix of the keys to restore.")
+@click.option("--consul-path", metavar="PREFIX", help="Restore this Consul KV prefix instead.")
+@click.option(
+    "--zookeeper-path", metavar="PATH", help="Restore this ZooKeeper node and its subtree instead."
+)
 @click.option("--dry-run", is_flag=True, help="Show the difference without changing anything.")
 @click.option("--show-values", is_flag=True, help="Also print the current and the saved values.")
 @click.option("--only-missing", is_flag=True, help="Do not overwrite keys that exist.")
@@ -40,6 +51,16 @@ __all__ = ("restore_prefix",)
     "--with-leased-keys",
     is_flag=True,
     help="Also restore, overwrite and delete keys that are attached to an existing lease.",
+)
+@click.option(
+    "--consul-kv-prefix",
+    metavar="PREFIX",
+    help="The cluster's --consul-kv-prefix, if it cannot be queried.",
+)
+@click.option(
+    "--zookeeper-prefix",
+    metavar="PREFIX",
+    help="The cluster's --zookeeper-prefix, if it cannot be queried.",
 )
 @target_options
 @source_options
@@ -51,28 +72,38 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
     Creates missing keys and overwrites changed ones, as ordinary writes with new revisions. A key
     that a client changes meanwhile is left alone, and the command then exits with 1. The restore
     is not atomic; if it is interrupted, run it again.
+
+    Sessions, their locks and ephemeral nodes are skipped, and versions and sequence numbers never
+    decrease.
     """
     with importing_grpc():
-        from kvstore.cli.prefix_restore import Action, PrefixOptions, apply, compare
+        from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
     from kvstore.server.backups import read_prefix
 
     location = single_argument(args, "snapshot restore-prefix requires exactly one argument")
     session.reject_formats("fields", "protobuf", "table")
-    prefix, dry_run, target = as_bytes(options["prefix"]), options["dry_run"], target_of(options)
-    if not prefix:
+    dry_run, target = options["dry_run"], target_of(options)
+    selectors = [name for name in _SELECTORS if options[name] is not None]
+    if len(selectors) != 1:
+        raise bad_args("exactly one of --prefix, --consul-path and --zookeeper-path is required")
+    if options["prefix"] == "":
         raise bad_args("--prefix is empty; to restore all keys, use `kvstore snapshot restore`")
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
+    selection = Selection.of(session.client, options)
     revision, saved = read_backup(
-        BackupSource.of(location, options), target, lambda file: read_prefix(file, prefix, target)
+        BackupSource.of(location, options),
+        target,
+        lambda file: read_prefix(file, selection.saved_prefixes(), target),
     )
-    if not saved:
+    if not any(map(selection.contains, saved)):
         raise CliError(
-            f"the backup has no keys with prefix {options['prefix']!r} at revision {revision}; "
-            "check the prefix, or choose an earlier point with --to-revision or --to-time"
+            f"the backup has no {_SELECTORS[selectors[0]]} {options[selectors[0]]!r} at revision "
+            f"{revision}; check the name, or choose an earlier point with --to-revision or "
+            "--to-time. --consul-path and --zookeeper-path take the names that those APIs use"
         )
     kinds = PrefixOptions(*(options[name] for name in PrefixOptions._fields))
-    differences = compare(session.client, prefix, saved, kinds)
+    differences = compare(session.client, selection, saved, kinds)
     describe = _json if session.output_format == "json" else _text
     counts: Counter[Action] = Counter()
     try:

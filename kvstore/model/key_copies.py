@@ -1,0 +1,125 @@
+"""How a key from a backup or from another cluster is written into a running cluster.
+
+An API that stores its data as keys has invariants between them, which a plain put would break. It
+therefore supplies a `Rule` for each of its prefixes. A rule performs no I/O of its own: it reads
+and writes through `PendingWrites`, and its writes commit only if what it read is still current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.pb.kv_pb2 import KeyValue
+
+__all__ = ("COMMIT_REVISION", "Copy", "Excluded", "PendingWrites", "Rule")
+
+COMMIT_REVISION: Final = 2**62
+"""Stands for the revision of the pending writes, which is unknown until they commit."""
+
+
+class PendingWrites:
+    """A cluster's keys, each read once, with the writes that are not committed yet."""
+
+    def __init__(
+        self, load: Callable[[Sequence[bytes], bool], Iterable[KeyValue]], expected: Iterable[bytes]
+    ) -> None:
+        """`load` reads some keys or, if its second argument is true, all keys with some prefixes.
+        The first read also fetches the `expected` keys."""
+        self._load = load
+        self._expected = iter(expected)
+        self._scanned: dict[bytes, dict[bytes, KeyValue]] = {}
+        self.loaded: dict[bytes, KeyValue | None] = {}
+        self.writes: dict[bytes, KeyValue | None] = {}
+        """None is a deletion."""
+        self.reads: dict[tuple[bytes, bool], int] = {}
+        """The keys and prefixes (True) read for the current copy, with their `mod_revision`."""
+        self.conditions: dict[tuple[bytes, bool], int] = {}
+        """The reads that led to a write. They must not change before the commit."""
+
+    def get(self, key: bytes) -> KeyValue | None:
+        """Returns a key, or None if it does not exist."""
+        if key in self.writes:
+            return self.writes[key]
+        if key not in self.loaded:
+            keys = dict.fromkeys(each for each in (key, *self._expected) if each not in self.loaded)
+            self.loaded |= keys | {kv.key: kv for kv in self._load(list(keys), False)}
+        self.reads[key, False] = kv.mod_revision if (kv := self.loaded[key]) else 0
+        return kv
+
+    def scan(self, prefix: bytes) -> list[KeyValue]:
+        """Returns the keys with a prefix. The commit detects later puts there, but no deletions."""
+        if (found := self._scanned.get(prefix)) is None:
+            found = self._scanned[prefix] = {kv.key: kv for kv in self._load((prefix,), True)}
+        self.reads[prefix, True] = max((kv.mod_revision for kv in found.values()), default=0)
+        return [kv for key, kv in (found | self.writes).items() if kv and key.startswith(prefix)]
+
+    def write(self, key: bytes, value: bytes | None, lease: int = 0) -> None:
+        """Puts a key, or deletes it if `value` is None."""
+        self.conditions |= self.reads
+        kv = KeyValue(key=key, value=value, lease=lease, mod_revision=COMMIT_REVISION)
+        self.writes[key] = None if value is None else kv
+
+
+class Copy(NamedTuple):
+    """A key to put or delete at the destination."""
+
+    key: bytes
+    original: KeyValue | None
+    """The key in the backup or the source cluster, or None if it does not exist there."""
+    rule: Rule
+    source_key: bytes
+    source_rule: Rule
+    """The name and rule that it has there. They differ if a mirror replaces the prefix."""
+    source: Callable[[bytes], KeyValue | None]
+    """Reads another key there."""
+    lease: int = 0
+    """The lease to attach at the destination."""
+    expected_revision: int | None = None
+    """The `mod_revision` that the key must still have at the destination, if any."""
+
+
+class Rule:
+    """Copies a key as it is, unless one of `checks` returns a reason not to."""
+
+    def __init__(
+        self, *checks: Callable[[PendingWrites, Copy], str], rank: int = 0, derived: bool = False
+    ) -> None:
+        """Keys can depend on those of a lower `rank`."""
+        self._checks = checks
+        self._rank = rank
+        self.derived = derived
+        """Whether the key is written with another key, so that skipping it needs no report."""
+
+    def order(self, copy: Copy) -> int:
+        """Sorts a put after the keys on which it depends, and a deletion before them."""
+        return -self._rank if copy.original is None else self._rank
+
+    def related(self, key: bytes) -> Sequence[bytes]:
+        """Returns the keys that copying a key usually reads, to read them together."""
+        return (key,)
+
+    def prerequisites(self, pending: PendingWrites, copy: Copy) -> Sequence[Copy]:
+        """Returns the missing keys that must be copied first, in order."""
+        return ()
+
+    def differs(self, pending: PendingWrites, copy: Copy) -> bool:
+        """Returns whether the destination differs from the original."""
+        live, original = pending.get(copy.key), copy.original
+        return (live and (live.value, live.lease)) != (original and (original.value, copy.lease))
+
+    def skip_reason(self, pending: PendingWrites, copy: Copy) -> str:
+        """Returns why the key must not be written, or an empty string."""
+        return next(filter(None, (check(pending, copy) for check in self._checks)), "")
+
+    def write(self, pending: PendingWrites, copy: Copy) -> None:
+        """Writes the key, and those that must change with it."""
+        pending.write(copy.key, None if copy.original is None else copy.original.value, copy.lease)
+
+
+class Excluded(Rule):
+    """Never copies a key, for a reason that is reported to the operator."""
+
+    def __init__(self, reason: str, *, derived: bool = False) -> None:
+        super().__init__(lambda _pending, _copy: reason, derived=derived)
+        self.reason = reason

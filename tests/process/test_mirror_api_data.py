@@ -1,0 +1,215 @@
+"""`make-mirror` between two clusters that both have Consul and ZooKeeper clients."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
+
+from tests.support.api_data import ApiMember, api_member
+from tests.support.builds import ROOT
+from tests.support.time_limits import until, within_s
+from tests.support.zookeeper_apps import kazoo
+
+pytestmark = pytest.mark.process
+
+COMMAND = (sys.executable, "-m", "kvstore.cli.main", "--command-timeout=60s")
+
+
+@pytest.fixture(scope="module")
+def source() -> Iterator[ApiMember]:
+    with api_member() as member:
+        yield member
+
+
+@pytest.fixture(scope="module")
+def target() -> Iterator[ApiMember]:
+    with api_member() as member:
+        yield member
+
+
+@contextmanager
+def mirroring(
+    source: ApiMember, target: ApiMember, log: Path, prefix: str = "", renamed: str | None = None
+) -> Iterator[Callable[[], None]]:
+    """Yields a function that waits until the mirror has caught up."""
+    renamed = prefix if renamed is None else renamed
+    command = [*COMMAND, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints]
+    command += [f"--prefix={prefix}", f"--dest-prefix={renamed}"]
+
+    def caught_up() -> None:
+        token = uuid4().hex.encode()
+        source.etcd.put(f"{prefix}~marker", token)
+
+        def arrived() -> bool:
+            assert process.poll() is None, log.read_text()
+            return (kv := target.etcd.get(f"{renamed}~marker")) and kv.value.endswith(token)
+
+        until(arrived, "the mirror has caught up")
+
+    with log.open("w") as output, subprocess.Popen(command, cwd=ROOT, stderr=output) as process:
+        try:
+            caught_up()
+            yield caught_up
+        finally:
+            process.kill()
+
+
+def test_zookeeper_trees(source: ApiMember, target: ApiMember, tmp_path: Path) -> None:
+    here, there = source.zk, target.zk
+    acl = [*OPEN_ACL_UNSAFE, make_acl("ip", "127.0.0.1", read=True)]
+    here.ensure_path("/app" + "/deep" * 11)
+    here.create("/app/config", b"first", acl=acl)
+    for _ in range(3):
+        here.create("/app/large-", bytes(700_000), sequence=True)
+    here.create("/shared/leader", b"source", ephemeral=True, makepath=True)
+    here.ensure_path("/shared/lock")
+    there.create("/shared/leader", b"target", ephemeral=True, makepath=True)
+    held = there.Lock("/shared/lock")
+    for _ in range(5):
+        held.release()
+        held.acquire()
+
+    with mirroring(source, target, tmp_path / "log") as caught_up:
+        assert target.tree("/app") == source.tree("/app")
+        assert there.get_acls("/app/config")[0] == acl
+        events: list[str] = []
+        there.get("/app/config", lambda event: events.append(event.type))
+        with here.transaction() as multi:
+            multi.create("/app/broker", b"a")
+            multi.set_data("/app/broker", b"b")
+            multi.create("/app/brief")
+            multi.delete("/app/brief")
+            multi.delete("/app/config")
+            multi.create("/app/config", b"second")
+            for number in range(150):
+                multi.create(f"/app/broker/{number}")
+        here.set("/app/broker", b"b")
+        here.ensure_path("/tickets")
+        with kazoo(source.zookeeper_address) as brief:
+            tickets = [brief.create("/tickets/", ephemeral=True, sequence=True) for _ in range(3)]
+            caught_up()
+            assert there.get_children("/tickets") == []
+        here.delete("/shared", recursive=True)
+        caught_up()
+
+        assert target.tree("/app") == source.tree("/app")
+        assert there.exists("/app/broker").version == here.exists("/app/broker").version == 2
+        until(lambda: events == ["DELETED"], "the watch")
+        assert there.create("/tickets/", sequence=True) > tickets[-1]
+        assert target.tree("/shared")["/shared/leader"] == b"target"
+        assert not there.Lock("/shared/lock").acquire(blocking=False)
+        assert there.create("/shared/lock/", sequence=True) > "/shared/lock/0000000005"
+        assert len(target.etcd.get_prefix("/zookeeper/sessions/").kvs) == 1
+
+        # A parent that the destination lacks, such as an emptied container, is copied again.
+        there.delete("/app/deep", recursive=True)
+        here.create("/app/deep/deep/new")
+        caught_up()
+        assert len(target.tree("/app/deep")) == 3
+        source.etcd.delete_prefix("/zookeeper/nodes/")
+        caught_up()
+        assert not there.exists("/app")
+    report = (tmp_path / "log").read_text()
+    assert report.count("similar keys: ephemeral ZooKeeper node") == 1
+    assert "'/zookeeper/nodes/2/shared/lock' and similar keys: has children" in report
+
+
+@pytest.mark.parametrize(
+    ("prefix", "renamed", "folder"),
+    [("", "", "{}"), ("/consul/kv/{}/", "/consul/kv/{}-copy/", "{}-copy")],
+)
+def test_consul_keys(
+    source: ApiMember, target: ApiMember, tmp_path: Path, prefix: str, renamed: str, folder: str
+) -> None:
+    name = uuid4().hex
+    prefix, renamed, folder = (each.format(name) for each in (prefix, renamed, folder))
+    ours, theirs = source.session(), target.session()
+    for number in range(70):
+        source.consul("PUT", f"kv/{name}/{number}?flags={number}", b"initial")
+    assert source.consul("PUT", f"kv/{name}/leader?acquire={ours}", b"source")
+    assert target.consul("PUT", f"kv/{folder}/leader?acquire={theirs}", b"target")
+
+    with mirroring(source, target, tmp_path / "log", prefix, renamed) as caught_up:
+        assert [each["Flags"] for each in target.consul("GET", f"kv/{folder}/6?recurse")] == [
+            6,
+            *range(60, 70),
+        ]
+        source.consul("PUT", f"kv/{name}/1", b"unflagged")
+        source.consul("PUT", f"kv/{name}/2?flags=99", b"initial")
+        assert source.consul("PUT", f"kv/{name}/job?acquire={ours}&flags=5", b"source")
+        caught_up()
+        assert target.entry(f"{folder}/1") == (b"unflagged", 0, 0, "")
+        assert target.entry(f"{folder}/2") == (b"initial", 99, 0, "")
+        assert target.entry(f"{folder}/job") == (b"source", 5, 1, "")
+        assert not target.consul("GET", f"session/info/{ours}")
+        assert target.consul("PUT", f"kv/{folder}/job?acquire={theirs}", b"target")
+        source.consul("DELETE", f"kv/{name}/?recurse")
+        source.consul("PUT", f"session/destroy/{ours}")
+        caught_up()
+        keys = set(target.consul("GET", f"kv/{folder}/?keys")) - {f"{folder}/~marker"}
+        assert keys == {f"{folder}/job", f"{folder}/leader"}
+        assert target.entry(f"{folder}/leader") == (b"target", 0, 1, theirs)
+        assert target.entry(f"{folder}/job") == (b"target", 0, 2, theirs)
+        assert not target.etcd.get(f"/kvstore/consul/notes/{folder}/2")
+
+
+def test_registrations_and_cluster_state(
+    source: ApiMember, target: ApiMember, tmp_path: Path
+) -> None:
+    def register(member: ApiMember, id_: str, port: int) -> None:
+        check = {"TTL": "10m", "Status": "passing"}
+        service = {"Name": "web", "ID": id_, "Port": port, "Check": check}
+        member.consul("PUT", "agent/service/register", service)
+
+    def ports() -> list[int]:
+        passing = target.consul("GET", "health/service/web?passing&consistent")
+        return sorted(each["Service"]["Port"] for each in passing)
+
+    own = ("/kvstore/backups/lineage", "/kvstore/identity/authorities")
+    for key in own:
+        source.etcd.put(key, "source")
+        target.etcd.put(key, "target")
+    register(source, "moved", 1)
+    register(source, "stays", 2)
+    with mirroring(source, target, tmp_path / "log") as caught_up:
+        assert ports() == [1, 2]
+        register(target, "moved", 3)
+        source.consul("PUT", "agent/service/deregister/moved")
+        caught_up()
+        assert ports() == [2, 3]
+    assert [target.etcd.get(key).value for key in own] == [b"target", b"target"]
+
+
+def test_one_level_of_a_tree(source: ApiMember, target: ApiMember, tmp_path: Path) -> None:
+    item = source.zk.create("/level/queue/", sequence=True, makepath=True)
+    with mirroring(source, target, tmp_path / "log", "/zookeeper/nodes/3/level/queue/"):
+        assert list(target.tree("/level"))[:3] == ["/level", "/level/queue", item]
+        assert target.zk.create("/level/queue/", sequence=True) > item
+
+
+def test_a_tree_under_an_unowned_prefix_is_a_plain_copy(
+    source: ApiMember, target: ApiMember, tmp_path: Path
+) -> None:
+    def values(member: ApiMember, prefix: str) -> list[bytes]:
+        return [kv.value for kv in member.etcd.get_prefix(prefix)]
+
+    with mirroring(source, target, tmp_path / "log", "/zookeeper/", "archive/") as caught_up:
+        with source.zk.transaction() as multi:
+            multi.create("/archived", ephemeral=True)
+            multi.set_data("/archived", b"twice")
+        caught_up()
+        assert values(target, "archive/") == values(source, "/zookeeper/")
+
+
+def test_a_prefix_that_is_never_mirrored_is_rejected(source: ApiMember, target: ApiMember) -> None:
+    command = [*COMMAND, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints]
+    command += ["--prefix=a/", "--dest-prefix=/kvstore/consul/locks/"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=within_s(15))
+    assert (done.returncode, "belongs to a Consul session" in done.stderr) == (1, True)
