@@ -19,7 +19,7 @@ from tests.support.zookeeper_apps import kazoo
 
 pytestmark = pytest.mark.process
 
-COMMAND = (sys.executable, "-m", "kvstore.cli.main", "--command-timeout=60s")
+COMMAND = (sys.executable, "-m", "kvstore.cli.main", f"--command-timeout={within_s(0.5)}s")
 
 
 @pytest.fixture(scope="module")

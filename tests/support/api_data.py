@@ -9,13 +9,16 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from kazoo.client import KazooClient
 
 from kvstore.client import Client
-from kvstore.testing import TemporaryCluster
-from tests.support.servers import free_ports
+from kvstore.server.local import READY_TEXT
+from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.time_limits import until
 from tests.support.zookeeper_apps import kazoo
 
 __all__ = ("ApiMember", "api_member")
@@ -30,6 +33,7 @@ class ApiMember:
     zookeeper_address: str
     etcd: Client
     zk: KazooClient
+    server: Server
 
     def consul(self, method: str, path: str, body: object = None) -> Any:
         """Returns the parsed response, or None if it is empty or the status is 404."""
@@ -65,9 +69,13 @@ class ApiMember:
 
 
 @contextmanager
-def api_member(*flags: str) -> Iterator[ApiMember]:
-    """Runs a member for the duration of the block."""
+def api_member(*flags: str, sources: Path | None = None) -> Iterator[ApiMember]:
+    """Runs a member for the duration of the block. `sources` selects an earlier version."""
     consul, zookeeper = (f"127.0.0.1:{port}" for port in free_ports(2))
     listeners = (f"--listen-consul={consul}", f"--listen-zookeeper={zookeeper}")
-    with TemporaryCluster(flags=[*listeners, *flags]) as cluster, kazoo(zookeeper) as zk:
-        yield ApiMember(cluster.endpoints, consul, zookeeper, cluster.client(timeout=60), zk)
+    with TemporaryDirectory() as directory:
+        cluster = make_cluster(Path(directory), extra=(*listeners, *flags))
+        cluster.servers[0].variables = {"PYTHONPATH": str(sources)} if sources else {}
+        with cluster, kazoo(zookeeper) as zk, Client(cluster.endpoints, timeout=60) as etcd:
+            until(lambda: READY_TEXT.decode() in cluster.servers[0].log(), "all listeners are open")
+            yield ApiMember(cluster.endpoints, consul, zookeeper, etcd, zk, cluster.servers[0])

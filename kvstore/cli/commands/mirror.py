@@ -275,7 +275,7 @@ class _Mirror:
                     break
                 except client.LeaseNotFoundError:
                     lost = True
-                except client.UnavailableError:
+                except (client.UnavailableError, client.DeadlineError):
                     # The writes are idempotent, and blocking here preserves their order.
                     time.sleep(1.0)
             self._renew()
