@@ -149,7 +149,8 @@ def _import_leases(file: BoltFile, txn: WriteTxn) -> set[int]:
     numbers = set()
     for _, value in file.records(buckets.LEASE):
         lease = etcd_files_pb2.Lease.FromString(value)
-        put_lease(txn, Lease(lease.ID, lease.TTL, lease.remaining_TTL))
+        # Drop its checkpoint: the lease may have been renewed after the backup.
+        put_lease(txn, Lease(lease.ID, lease.TTL))
         numbers.add(lease.ID)
     return numbers
 

@@ -141,7 +141,7 @@ def _features(pending: PendingState, payload: bytes) -> bytes:
     had_checkpoints = features.LEASE_CHECKPOINTS in pending.state.features
     features.enable(pending, payload)
     if features.LEASE_CHECKPOINTS in pending.state.features and not had_checkpoints:
-        # A backup can contain checkpoints, and renewals have not cleared them until now.
+        # Older versions restored checkpoints from backups, and no renewal has cleared them.
         leases.clear_checkpoints(pending)
     return b""
 
