@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.pb.etcd_files_pb2 import Lease
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
@@ -99,3 +100,16 @@ def test_bumps_cannot_add_up_to_an_overflow(tmp_path: Path) -> None:
 
 def test_a_backup_has_a_storage_version(tmp_path: Path) -> None:
     assert snapshot_status(write_snapshot(tmp_path / "db")).format == "3.6.0"
+
+
+def test_a_lease_starts_again_at_its_full_ttl(tmp_path: Path) -> None:
+    lease = Lease(ID=7, TTL=600, remaining_TTL=5).SerializeToString()
+    leases = in_memory(buckets.LEASE, [((7).to_bytes(8), lease)])
+    tables = [in_memory(buckets.KEY, []), leases, in_memory(buckets.META, [])]
+    content = b"".join(BoltWriter(tables).chunks())
+    path = tmp_path / "backup"
+    path.write_bytes(content + hashlib.sha256(content).digest())
+    store = MemoryStore(StateMachine.TABLES)
+    with BoltFile(path, len(content)) as file:
+        import_file(file, path, store)
+    assert list(Bench(store).machine.leases.values()) == [(7, 600, 0)]
