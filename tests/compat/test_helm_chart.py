@@ -147,11 +147,16 @@ def parent_chart(directory: Path, *aliases: str) -> Path:
     return parent
 
 
-def test_aliases_are_separate_clusters(tmp_path: Path) -> None:
+def test_aliases_with_different_names_are_separate_clusters(tmp_path: Path) -> None:
     monitoring = {"podMonitor": True, "alertRules": True}
     values = {
         "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["a", {"name": "b"}]},
-        "locks": {"enabled": True, "image": {"repository": "team/kv"}, "monitoring": monitoring},
+        "locks": {
+            "enabled": True,
+            "nameOverride": "locks",
+            "image": {"repository": "team/kv"},
+            "monitoring": monitoring,
+        },
         "Service_Registry": {"image": {"repository": "own.example/kv"}},
         "unused": {"enabled": False},
     }
@@ -167,7 +172,7 @@ def test_aliases_are_separate_clusters(tmp_path: Path) -> None:
         name: pod["spec"]["containers"][0]["image"].split(":")[0] for name, pod in pods.items()
     } == {
         "shop-locks": "mirror.example/team/kv",
-        "shop-service-registry": "own.example/kv",
+        "shop-kvstore": "own.example/kv",
     }
     for name, pod in pods.items():
         assert pod["spec"]["imagePullSecrets"] == [{"name": "a"}, {"name": "b"}]
@@ -221,8 +226,8 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
 
     aliased = {"db": {"image": {"repository": "kvstore"}, **values}}
     parent = parent_chart(tmp_path, "db")
-    assert "set nameOverride=kvstore" in release.apply(aliased, chart=parent, fails=True)
-    release.apply({"db": {**aliased["db"], "nameOverride": "kvstore"}}, chart=parent)
+    release.apply(aliased, chart=parent)
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
     release.apply({**values, "commonLabels": {"team": "a"}})
     assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
 

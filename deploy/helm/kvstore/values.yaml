@@ -1,6 +1,6 @@
 # As a dependency, the chart also accepts `enabled`, and reads global.imageRegistry and global.imagePullSecrets.
 
-# Replaces `kvstore`, or the dependency's alias, in names and selectors. Changing it later creates a new, empty cluster.
+# Replaces `kvstore` in names and selectors. Changing it later creates a new, empty cluster.
 nameOverride: ""
 # Added to the resources' own metadata. For pods, use podLabels and podAnnotations.
 commonLabels: {}

@@ -1,6 +1,6 @@
-{{/* `kvstore`, or the alias that a parent chart has given to this one. */}}
+{{/* Ignores the alias in a parent chart, because renaming existing resources would create an empty cluster. */}}
 {{- define "kvstore.application" -}}
-{{ .Values.nameOverride | default (lower .Chart.Name | replace "_" "-") }}
+{{ .Values.nameOverride | default "kvstore" }}
 {{- end }}
 
 {{- define "kvstore.name" -}}

@@ -106,15 +106,6 @@
 
 {{- /* `lookup` finds nothing during `helm template`. */}}
 {{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- /* Earlier versions of the chart, which set no helm.sh/chart label, ignored aliases. */}}
-{{- if and (not $members) (not .Values.nameOverride) (ne .Chart.Name "kvstore") }}
-{{- $unaliased := include "kvstore.name" (dict "Release" .Release "Chart" .Chart "Values" (dict "nameOverride" "kvstore")) }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $unaliased }}
-{{- if not (dig "metadata" "labels" "helm.sh/chart" "" .) }}
-{{- fail (printf "the alias %s would replace the StatefulSet %s with an empty cluster: set nameOverride=kvstore to keep it, or another nameOverride to add a cluster" $.Chart.Name $unaliased) }}
-{{- end }}
-{{- end }}
-{{- end }}
 {{- $running := dig "spec" "replicas" 0 $members | int }}
 {{- if and $running .Values.restore.from }}
 {{- fail (printf "cannot restore while %d members exist: uninstall the release and delete its volumes first" $running) }}
