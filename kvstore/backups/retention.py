@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from itertools import accumulate, pairwise, starmap
 
 from kvstore.backups.manifest import Manifest
 
@@ -27,12 +29,20 @@ def expired(
         # Strictly ordered, so that two members never delete each other's new backup.
         and _order(each) < _order(verified)
     ]
-    beyond_count = sorted(predecessors, key=_order, reverse=True)[max(count - 1, 0) :]
-    now = verified.time
-    if predecessors and verified.interval_s:
-        # One backup from a clock that is far ahead must not expire all the others.
-        now = min(now, max(predecessors, key=_order).time + 2 * verified.interval_s)
-    return [each for each in beyond_count if not age_s or now - each.time > age_s]
+    newest_first = [verified, *sorted(predecessors, key=_order, reverse=True)]
+    elapsed = accumulate(starmap(_gap_s, pairwise(newest_first)), initial=0.0)
+    return [
+        each
+        for each, elapsed_s in list(zip(newest_first, elapsed, strict=True))[max(count, 1) :]
+        if not age_s or min(elapsed_s, verified.time - each.time) > age_s
+    ]
+
+
+def _gap_s(newer: Manifest, older: Manifest) -> float:
+    """Returns the time between consecutive backups, but at most two intervals, so that a clock
+    that jumps ahead does not expire all earlier backups."""
+    limit_s = 2 * max(newer.interval_s, older.interval_s) or math.inf
+    return min(max(newer.time - older.time, 0.0), limit_s)
 
 
 def _order(backup: Manifest) -> tuple[int, float, str]:

@@ -70,6 +70,22 @@ def test_one_backup_from_the_future_does_not_expire_the_others():
         assert [each.revision for each in found] == deleted
 
 
+@pytest.mark.parametrize("jump_s", [0, 1e9])
+def test_backups_expire_gradually_after_the_clock_jumps(jump_s):
+    backups = [replace(backup(n, 100.0 * n), interval_s=100) for n in range(1, 6)]
+    for n in range(6, 16):
+        backups.append(replace(backup(n, 100.0 * n + jump_s), interval_s=100))
+        found = expired(backups, backups[-1], count=0, age_s=450)
+        backups = [each for each in backups if each not in found]
+        assert len(backups) == (4 if jump_s and n < 10 else 5)
+
+
+def test_shorter_interval_does_not_delay_expiry():
+    backups = [replace(backup(n, 100.0 * n), interval_s=100) for n in range(1, 6)]
+    backups.append(replace(backup(6, 510.0), interval_s=10))
+    assert [each.revision for each in expired(backups, backups[-1], count=0, age_s=300)] == [2, 1]
+
+
 def test_retention_deletes_only_predecessors():
     verified, skewed = backup(50, 1000.0), backup(40, 9999.0)
     others = [
