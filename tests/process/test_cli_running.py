@@ -167,6 +167,18 @@ def test_mirror_copies_existing_keys_and_later_changes(where: str, tmp_path: Pat
         assert (code, err) == (5, "")
 
 
+def test_mirror_waits_for_a_destination_that_is_down(where: str, tmp_path: Path) -> None:
+    run(where, "put", "early/a", "1")
+    with make_cluster(tmp_path) as other:
+        other.servers[0].stop()
+        mirror = begin(where, "make-mirror", other.endpoints, "--prefix=early/")
+        assert mirror.stderr is not None
+        assert mirror.stderr.readline().startswith("Waiting for the destination: ")
+        other.servers[0].start()
+        until(lambda: run(f"--endpoints={other.endpoints}", "get", "early/a"))
+        assert interrupted(mirror)[0] == 5
+
+
 def test_mirrored_leased_keys_expire_without_the_mirror(
     where: str, cluster: Cluster, tmp_path: Path
 ) -> None:

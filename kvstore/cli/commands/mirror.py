@@ -122,7 +122,7 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
     prefix = as_bytes(options["prefix"])
     dest_prefix = as_bytes(options["dest_prefix"]) or (b"" if options["no_dest_prefix"] else prefix)
     with _destination(session, endpoint, options) as destination:
-        owned = OwnedKeys.of(session.client, options), OwnedKeys.of(destination, options, "dest-")
+        owned = OwnedKeys.of(session.client, options), _wait_for_owned(destination, options)
         if isinstance(rule := owned[1].row(dest_prefix).mirror, Excluded):
             raise CliError(
                 f"cannot mirror a key with prefix {dest_prefix.decode(errors='replace')!r}: "
@@ -160,6 +160,16 @@ def _destination(session: Session, endpoint: str, options: dict[str, Any]) -> cl
         password=password,
         token="",
     )
+
+
+def _wait_for_owned(destination: client.Client, options: dict[str, Any]) -> OwnedKeys:
+    """Returns the destination's owned prefixes. Like the writes, it waits out an outage."""
+    while True:
+        try:
+            return OwnedKeys.of(destination, options, "dest-")
+        except (client.UnavailableError, client.DeadlineError) as error:
+            click.echo(f"Waiting for the destination: {error}", err=True)
+            time.sleep(1.0)
 
 
 class _Mirror:
