@@ -77,7 +77,9 @@ class Selection(NamedTuple):
             return cls(owned.znodes.keys.nodes, owned, path)
         if (path := options["consul_path"]) is not None:
             return cls(owned.consul + as_bytes(path.removeprefix("/")), owned)
-        if isinstance(rule := owned.row(prefix := as_bytes(options["prefix"])).restore, Excluded):
+        prefix = as_bytes(options["prefix"])
+        # The slash also finds a row that is named without its last one.
+        if isinstance(rule := owned.row(prefix + b"/").restore, Excluded):
             raise CliError(f"cannot restore a key with prefix {options['prefix']!r}: {rule.reason}")
         return cls(prefix, owned)
 

@@ -413,6 +413,8 @@ def test_a_running_instance_is_not_replaced(member: ApiMember, backup: Backup) -
         (["--zookeeper-path=config"], "invalid --zookeeper-path 'config'"),
         (["--prefix=a", "--consul-path=a"], "exactly one of"),
         ([], "exactly one of"),
+        (["--prefix=/kvstore/consul/notes"], "written with its Consul key"),
+        (["--prefix=/zookeeper/counters"], "written with its ZooKeeper node"),
     ],
 )
 def test_rejected_selections(backup: Backup, flags: list[str], text: str) -> None:
