@@ -49,6 +49,8 @@ ALLOWED = {
     "kvstore/backups/job_process.py": 2,
     # Recognizes backups that are dated in the future.
     "kvstore/backups/selection.py": 1,
+    # A restored or mirrored ZooKeeper node gets a modification time, as after a client's write.
+    "kvstore/frontends/zookeeper/key_copies.py": 2,
     # The source of wall time, which the simulator replaces.
     "kvstore/store/node/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
