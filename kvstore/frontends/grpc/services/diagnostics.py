@@ -64,7 +64,8 @@ class DiagnosticsService(GrpcService):
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
                 status = await self._node.calls.call(self._node.member_id, BACKUP_STATUS, None, 1.0)
-                response.has_backup = bool(last := status["last"])
+                last = status.get("last") if isinstance(status, dict) else None
+                response.has_backup = bool(last)
                 response.backup_revision = last["revision"] if last else 0
         if request.backup_ms and self.check_backup is not None:
             response.backup.CopyFrom(
