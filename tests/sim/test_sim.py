@@ -118,9 +118,8 @@ def test_members_low_on_disk_space_step_down_and_recover() -> None:
 
 def test_users_are_denied_after_losing_permissions() -> None:
     def change(params: Params) -> None:
-        params.ticks, params.nodes, params.rates = 600, 3, {}
+        params.ticks, params.nodes, params.rates = 1_200, 3, {}
         params.administrator_think_ns = params.user_think_ns = 30 * MS
-        params.lease_checkpoints = False
 
     outcome = run_seed(6, "users", change=change)
     assert outcome.ok, str(outcome)
