@@ -4,9 +4,9 @@ A service is identified by its node and ID. It may have just been registered thr
 so this member catches up before reporting that a service does not exist. It also catches up before
 a change that its own state could make look redundant, which it would acknowledge without a write.
 
-Requests take their keys in `write_path` in this order: a check ID or a service ID, then a service's
-node state, and last the key of one instance or node. The IDs have queues of their own, because a
-check can move to another owner and a service to another name.
+Requests take their keys in `write_path` in this order: check IDs, a service ID, a service's node
+state, and last the key of one instance or node. The IDs have queues of their own, because a check
+can move to another owner and a service to another name.
 """
 
 from __future__ import annotations
@@ -152,11 +152,9 @@ class Registrar:
         `term` comes from `on_current_state`. Raises `ValidationError`, `ApiError` or `EtcdError`.
         """
         node, service_id = node_of(requested), service_id_of(requested)
+        keys = [_id_key("check", node, each.definition.id) for each in check_requests]
         register = partial(self._register, requested, check_requests, replace_checks, term)
-        stored, moves = await self._writes.run((_id_key("service", node, service_id),), register)
-        if moves:
-            await self._complete_moves(node, service_id, moves)
-        return stored
+        return await self._writes.run([*keys, _id_key("service", node, service_id)], register)
 
     async def _register(
         self,
@@ -164,9 +162,9 @@ class Registrar:
         check_requests: Sequence[CheckRequest],
         replace_checks: bool,
         term: int,
-    ) -> tuple[Instance, Sequence[CheckRequest]]:
+    ) -> Instance:
         """Merges a registration with the view's state and stores it. If there is a `term`, it
-        stores only a new service, and only in that term. Also returns the checks as registered."""
+        stores only a new service, and only in that term."""
         node, service_id = node_of(requested), service_id_of(requested)
         renewed: set[int] = set()
 
@@ -203,7 +201,8 @@ class Registrar:
             await self._apply_node_state(stored, node)
         if replace_checks and before is not None and in_service_maintenance(before):
             await self._set_maintenance(stored, None)  # in Consul, maintenance mode is a check
-        return stored, checks
+        await self._complete_moves(node, service_id, checks)
+        return stored
 
     async def _rewrite(
         self,
@@ -439,21 +438,23 @@ class Registrar:
     async def add_check(self, node: str, service_id: str, check_request: CheckRequest) -> bool:
         """Adds a check to a service, or to the node if `service_id` is empty. Returns False if the
         service does not exist."""
+        keys = [_id_key("check", node, check_request.definition.id)]
+        keys += [_id_key("service", node, service_id)] if service_id else []
+        attempt = partial(self._add_check, node, service_id, check_request)
+        return await self._writes.run(keys, attempt)
+
+    async def _add_check(self, node: str, service_id: str, check_request: CheckRequest) -> bool:
         await self._view.settle()
         check_request = self._inherit(node, service_id, check_request)
 
         def add(before: Instance) -> Instance:
             return with_check(before, check_request, self._member.wall_ms())
 
-        async def add_to_service() -> bool:
-            entry = await self.find(node, service_id)
-            if entry is not None and await self._rewrite(entry.name, add) is None:
-                raise ConflictError  # it may just have been renamed
-            return entry is not None
-
         if service_id:
-            if not await self._writes.run((_id_key("service", node, service_id),), add_to_service):
+            if (entry := await self.find(node, service_id)) is None:
                 return False
+            if await self._rewrite(entry.name, add) is None:
+                raise ConflictError  # it may just have been renamed
         else:
             definition = check_request.definition
             if definition.ttl_s:
@@ -503,17 +504,26 @@ class Registrar:
     ) -> None:
         """Removes checks that were just registered from their previous owners, because a check ID
         is unique per node. An update that reached the previous owner after `_inherit` follows its
-        check, unless the check has been updated again since."""
+        check, unless the check has been updated again since. The caller holds the check IDs.
+
+        Raises `ConflictError` if a check has lost its last owner, because another member was moving
+        it in the opposite direction.
+        """
         check_ids = {each.definition.id for each in requests}
         for owner in self._other_owners(node, service_id, check_ids):
             last = await self._remove_checks(owner, check_ids, moved=True)
             for request in requests:
-                state = _state_of(last, request.definition.id)
-                if request.definition.ttl_s and state and state.status != request.status:
-                    await self._view.settle()
-                    now = _state_of(self._owner_of(node, state.definition.id), state.definition.id)
-                    if now is not None and now.status == request.status:
-                        await self.update_check(node, now.definition.id, state.status, state.output)
+                id_ = request.definition.id
+                if (state := _state_of(last, id_)) is None:
+                    continue
+                await self._view.settle()
+                if (now := _state_of(self._owner_of(node, id_), id_)) is None:
+                    raise ConflictError
+                if request.definition.ttl_s and now.status == request.status != state.status:
+                    carry = partial(
+                        self._update_check, node, id_, state.status, state.output, False
+                    )
+                    await self._writes.run((), carry)
 
     async def remove_check(self, node: str, check_id: str) -> bool:
         """Removes a node or service check. Removing a maintenance check ends maintenance mode.

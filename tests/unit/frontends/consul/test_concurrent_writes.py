@@ -235,3 +235,21 @@ async def test_a_service_is_deregistered_while_it_is_updated(tmp_path: Path) -> 
         maintain = partial(api.put, "agent/maintenance?enable=true")
         await overtake(other, maintain, "agent/service/deregister/web")
         assert await api.get("agent/services") == {}
+
+
+@pytest.mark.parametrize("members", ["a", "abc"])
+@on_leaping_loop
+async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(
+    tmp_path: Path, members: str
+) -> None:
+    async with serving(tmp_path, *members) as api:
+        names, clients = ("web", "db"), map(api, cycle(members))
+        for name in names:
+            await api.register(name)
+        added = [("agent/check/register", {**UP, "ServiceID": each}) for each in names]
+        check = {**UP, "CheckID": "up"}
+        registered = [("agent/service/register", {"Name": each, "Check": check}) for each in names]
+        for requests in [added] * 3 + [registered] * 3:
+            await asyncio.gather(*(next(clients).put(*each) for each in requests))
+            checks = await api.get("health/state/any?consistent")
+            assert [each["Status"] for each in checks if each["CheckID"] == "up"] == ["passing"]
