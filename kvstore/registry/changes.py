@@ -38,7 +38,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.registry import limits
-from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key
+from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
 from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
@@ -196,6 +196,9 @@ class Writer:
         """
         done: dict[InstanceName, CatalogEntry] = {}
         todo = list(names)
+        keys = [instance_key(name) for name in todo]
+        for key in keys:
+            permit_key(self._node, key)
 
         async def attempt() -> dict[InstanceName, CatalogEntry]:
             nonlocal todo, caught_up
@@ -209,7 +212,7 @@ class Writer:
             caught_up = True  # a retry follows a log entry or a linearizable read
             raise ConflictError
 
-        return await self.path.run([instance_key(name) for name in todo], attempt)
+        return await self.path.run(keys, attempt)
 
     async def _change_some(
         self,

@@ -320,6 +320,7 @@ class RegistryService:
         """
         reason = deregistered(_reason(text)).line
         key = instance_key(name)
+        permit_key(self.node, key)
 
         async def attempt() -> tuple[CatalogEntry | None, int]:
             """Returns the removed entry, if any, and the revision that removed or replaced it."""

@@ -13,7 +13,8 @@ start, so every decision is based on the state that the write replaces.
    again. A write with an unknown outcome fails the request.
 
 A request must not wait for a key that it already holds. Requests that hold one key while they wait
-for another must all use the same order.
+for another must all use the same order. An attempt must not wait for the cluster before the
+client's permission has been checked, or denied requests could delay the key's owner.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from kvstore.frontends.consul.storage import Leases, submit
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.authorization import permit_key
+from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import StoredKey
 from kvstore.registry.changes import WriteBatcher
@@ -202,6 +202,7 @@ class NodeKeys:
         self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher
     ) -> bool:
         """Replaces a node's record. Returns False if it is no longer `before`."""
+        self._member.users.permit_writing(PRINCIPAL.get(), key)
         expected = before.revision if before is not None else 0
         try:
             return await batcher.compare_and_swap(key, expected, after.encode() if after else None)

@@ -239,6 +239,7 @@ class Registrar:
         `new` was derived from the catalog, so a concurrent change raises `ConflictError`. New
         leases then remain, because the retry needs them, and so may the competing write.
         """
+        permit_key(self._member, instance_key(new.name))
         revision = self._registry.catalog.revision_of(new.name)
         node = node_of(new)
         definitions = definitions_of(new)

@@ -56,6 +56,7 @@ class WriteEndpoints:
 
         with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
             await self._registry.catch_up()
+            permit_key(self._node, instance_key(name))
             await self._registry.writes.run((instance_key(name),), attempt)
         return empty(NO_CONTENT)
 
