@@ -35,6 +35,8 @@ __all__ = (
 
 T = TypeVar("T")
 _BODY: Final = web.RequestKey("body", bytes)
+_CONSUMED: Final = web.RequestKey("body_consumed", bool)
+"""Set once reading has begun. After an error, only an unknown remainder of the body is left."""
 
 PARSE_INLINE_BYTES: Final = 32 * 1024
 """Larger bodies are parsed in a thread, because they may contain very many small values."""
@@ -63,6 +65,9 @@ BODY_TIMEOUT: Final = EtcdError(
     f"http: request body not received within {READ_TIMEOUT_S:g} s",
 )
 _TRUNCATED: Final = EtcdError(Code.INVALID_ARGUMENT, "http: request body is truncated or corrupt")
+_DISCARDED: Final = EtcdError(
+    Code.UNAVAILABLE, "http: permissions changed while the request body was being received; retry"
+)
 _TOO_MANY_VALUES: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
     f"http: request body has more than {VALUES_MAX} values; split it into smaller requests",
@@ -122,8 +127,11 @@ async def read_body(
     `authenticate` must raise if the client is not authenticated. It is called before a large body
     is read. The body stays with the request, which may be handled again after a denial.
     """
-    if _BODY not in request:
-        request[_BODY] = await _receive_body(request, max_bytes, authenticate)
+    if _BODY in request:
+        return request[_BODY]
+    if _CONSUMED in request:
+        raise _DISCARDED
+    request[_BODY] = await _receive_body(request, max_bytes, authenticate)
     return request[_BODY]
 
 
@@ -135,6 +143,7 @@ async def _receive_body(
         authenticate()
     if length > max_bytes:
         raise BodyTooLargeError(length, max_bytes)
+    request[_CONSUMED] = True
     if length <= SMALL_BYTES and request.content.is_eof() and not _is_compressed(request):
         body = request.content.read_nowait()
         if len(body) > SMALL_BYTES:

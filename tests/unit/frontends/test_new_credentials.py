@@ -223,6 +223,26 @@ async def test_http(tmp_path: Path, make_app: Any, method: str, path: str, body:
             assert await accepts(aiohttp.encode_basic_auth("root", "new"))
 
 
+@pytest.mark.parametrize("chunked", [False, True])
+@on_leaping_loop
+async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: bool) -> None:
+    async with secured(tmp_path) as cluster:
+        value = bytes(range(256)) * 400
+        async with cluster.lagging():
+            await cluster.nodes["a"].users.change(AuthChange.DISABLE, b"", MEMBER)
+        response = await cluster.frontends.put(
+            "/v1/kv/k", member="b", data=value, chunked=chunked or None
+        )
+        stored = await cluster.frontends.get(
+            "/v1/kv/k?raw&consistent", headers={"Accept-Encoding": "identity"}
+        )
+        if chunked:  # The denial comes after a part of the body was read.
+            assert (response.status, stored.status) == (500, 404)
+            assert "retry" in response.text
+        else:
+            assert (response.status, stored.body) == (200, value)
+
+
 @on_leaping_loop
 async def test_zookeeper(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
