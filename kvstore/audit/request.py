@@ -20,6 +20,7 @@ __all__ = (
     "note_change",
     "note_error",
     "note_kind",
+    "note_retry",
 )
 
 T = TypeVar("T")
@@ -80,6 +81,12 @@ def note_api(api: str) -> None:
     """Names the API, if it shares a port with others."""
     if (request := CURRENT.get()) is not None:
         request.api = api
+
+
+def note_retry() -> None:
+    """Discards the outcome of an attempt that was denied, because the request is handled again."""
+    if (request := CURRENT.get()) is not None:
+        request.error, request.recorded = None, False
 
 
 def note_error(error: EtcdError) -> None:

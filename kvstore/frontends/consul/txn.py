@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.audit.request import note_change
+from kvstore.audit.request import note_change, note_retry
 from kvstore.errors import EtcdError
 from kvstore.frontends.consul import limits
 from kvstore.frontends.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
@@ -47,8 +47,13 @@ class TxnEndpoint:
         self._view = view
         self.routes = {("PUT", "txn"): self.run}
 
-    async def run(self, req: ConsulRequest) -> ConsulResult:
-        """Runs the operations. If any fails, responds with 409 and all errors."""
+    async def run(self, req: ConsulRequest, *, may_retry: bool = True) -> ConsulResult:
+        """Runs the operations. If any fails, responds with 409 and all errors.
+
+        That includes denials, so one by an outdated authentication state is retried here.
+        """
+        users = self._context.node.users
+        auth = users.state
         operations = read_operations(await req.json(_FAILED))
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
@@ -81,6 +86,10 @@ class TxnEndpoint:
                     for position, build_result in catalog_ops.results
                 ]
                 await catalog_ops.finish()
+        denied = any(isinstance(reason, DeniedError) for _, reason in failed)
+        if denied and may_retry and await users.is_outdated(auth):
+            note_retry()
+            return await self.run(req, may_retry=False)
         if failed:
             errors = [
                 {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)

@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.audit.request import note_error
+from kvstore.audit.request import note_error, note_retry
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.store.node.users import Users
@@ -62,6 +62,7 @@ class HttpApi(ABC):
                 return response
         if (exchange := exchange_of(request)) is not None:
             exchange.started = None
+        note_retry()
         return await self.handle(request, may_retry=False)
 
     @abstractmethod

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -16,7 +17,9 @@ from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, Code, EtcdErro
 from kvstore.frontends.consul import app as consul_app
 from kvstore.frontends.eureka import app as eureka_app
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.auditing import audit_middleware
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.server import PORT
 from kvstore.frontends.ui.app import WebUi
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
@@ -221,6 +224,39 @@ async def test_http(tmp_path: Path, make_app: Any, method: str, path: str, body:
             async with cluster.lagging():
                 await cluster.users("UserChangePassword", name="root", password="new")
             assert await accepts(aiohttp.encode_basic_auth("root", "new"))
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "denied_status"),
+    [
+        ("/v1/kv/k", "value", 403),
+        ("/v1/txn", [{"KV": {"Verb": "set", "Key": "k"}}], 409),
+        ("/v1/txn", [{"Node": {"Verb": "set", "Node": {"Node": "n", "Address": "10.0.0.1"}}}], 409),
+    ],
+    ids=["kv", "txn", "catalog-txn"],
+)
+@on_leaping_loop
+async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
+    tmp_path: Path, path: str, body: Any, denied_status: int
+) -> None:
+    log = Mock()
+
+    def audited_app(context: ServerContext) -> web.Application:
+        app = consul_app.make_app(context)
+        app[PORT] = "consul"
+        app.middlewares.append(audit_middleware(log, Mock()))
+        return app
+
+    async with secured(tmp_path, audited_app) as cluster:
+        headers = {"X-Consul-Token": await cluster.users.long_lived_token("al")}
+
+        async def writes() -> bool:
+            response = await cluster.frontends.put(path, member="b", headers=headers, json=body)
+            assert response.status in (200, denied_status)
+            return response.status == 200
+
+        await cluster.check_grant(writes)
+    assert [call.args[3] == "ok" for call in log.record.call_args_list] == [False, True, False]
 
 
 @pytest.mark.parametrize("chunked", [False, True])
