@@ -27,6 +27,18 @@ async def add(nodes: Nodes, name: str, *, learner: bool = False) -> Node:
     return node
 
 
+async def replace(nodes: Nodes, name: str, replaced: str) -> None:
+    """Replaces a member with a new leader. One voter is down, so an added voter would cost the
+    quorum until it has joined."""
+    node = await add(nodes, name, learner=True)
+    await node.linearize()
+    await (await nodes.leader()).member_promote(node.member_id)
+    await until(lambda: not node.is_learner)
+    await nodes.have_lead(node)
+    await node.member_remove(nodes.by_name[replaced].member_id)
+    await nodes.by_name.pop(replaced).stop()
+
+
 async def assert_rejected(sender: Node, target: Node) -> None:
     """Dials every kind of connection, before and after the target has checked the sender."""
     urls = sender.config.advertise_peer_urls
@@ -51,9 +63,7 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
         await old.by_name.pop("a").stop()
         # The old history replaces both members that the survivor knows, as the survivor does.
         for name, replaced in ("db", "ec"):
-            await old.have_lead(await add(old, name))
-            await old.by_name[name].member_remove(old.by_name[replaced].member_id)
-            await old.by_name.pop(replaced).stop()
+            await replace(old, name, replaced)
         await put(await old.leader(), b"old")
         forget_log(await old.leader())
 
@@ -89,9 +99,7 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
         for name in "da":
             await nodes.by_name.pop(name).stop()
         for name, replaced in ("eb", "fc"):
-            await nodes.have_lead(await add(nodes, name))
-            await nodes.by_name[name].member_remove(nodes.by_name[replaced].member_id)
-            await nodes.by_name.pop(replaced).stop()
+            await replace(nodes, name, replaced)
         await put(await nodes.leader(), b"k")
         forget_log(await nodes.leader())
         lagging = await nodes.start("a", nodes.urls(*"abcd"))
