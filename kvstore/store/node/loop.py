@@ -403,6 +403,8 @@ class MemberLoop:
         if not self._running:
             return
         self._running = False
+        self._notices.close()
+        self._deferred.close()
         if isinstance(error, StoreCorruptError):
             kind = StopKind.STORE
         elif isinstance(error, StorageError | OSError):
