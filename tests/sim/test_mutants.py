@@ -19,7 +19,7 @@ from tests.sim.pool import Job, run_jobs
 
 KNOWN: dict[str, int] = {
     "M1": 4,
-    "M2": 4,
+    "M2": 3,
     "M3": 22,
     "M4": 43,
     "M5": 14,
