@@ -199,7 +199,7 @@ def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
         _raise_nospace(first)
         with pytest.raises(NoSpaceError):
             client.registry.drain("payment")
-        assert f"member {last.name} does not report it" in first.log()
+        _wait_for(lambda: f"member {last.name} does not report it" in first.log())
         assert len(set(settled_hashes(cluster))) == 1
 
         assert last.stop() == 0
@@ -234,6 +234,7 @@ def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
         client.registry.register("payment", port=8080, ttl=300).release()
         while rpc.call("Maintenance", "Status", rpc_pb2.StatusRequest()).dbSize < 7.6 * _MIB:
             client.put("ballast", bytes(_MIB // 16))
+            rpc.range("x", "y")  # The size can lag by 1 MiB until a range read commits the puts.
         _wait_for(lambda: any("enabled health-reserve" in each.log() for each in cluster.servers))
         assert last.stop() == 0
         _raise_nospace(first)
