@@ -182,6 +182,8 @@ class Tree:
             try:
                 subscriber(events)
             except Exception:
+                # Raises if the store has failed, so that no response is sent without the events.
+                self.node.machine.settle()
                 _LOG.exception("cannot deliver changes of the ZooKeeper tree")
 
     async def _catch_up(self) -> None:
