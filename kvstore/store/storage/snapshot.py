@@ -431,10 +431,14 @@ def newest_valid(disk: Disk, directory: Path) -> NewestSnapshot | None:
     return None
 
 
-def prune(disk: Disk, directory: Path, keep: int) -> list[Path]:
-    """Removes all but the newest `keep` snapshots and returns the removed paths."""
+def prune(disk: Disk, directory: Path, keep: int, newest: Path | None = None) -> list[Path]:
+    """Removes all but the newest `keep` snapshots and returns the removed paths.
+
+    Snapshots after `newest` are neither removed nor counted.
+    """
     assert keep >= 1, keep
-    obsolete = snapshots(disk, directory)[keep:]
+    found = snapshots(disk, directory)
+    obsolete = [path for path in found if newest is None or path.name <= newest.name][keep:]
     for path in obsolete:
         free_space = disk.detach(path)
         disk_point("snapshot.pruned", path)

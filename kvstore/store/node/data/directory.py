@@ -460,9 +460,9 @@ class MemberFiles:
                 "the WAL keeps growing."
             )
 
-    def prune(self, keep: int) -> list[SnapshotFile]:
-        """Removes all but the newest `keep` snapshots, and returns the remaining ones."""
-        snapshot.prune(self._disk, self.snapshot_dir, keep)
+    def prune(self, keep: int, newest: Path | None = None) -> list[SnapshotFile]:
+        """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""
+        snapshot.prune(self._disk, self.snapshot_dir, keep, newest)
         return self.snapshots()
 
     def discard(self, path: Path) -> None:

@@ -166,7 +166,10 @@ class Snapshots:
                 )
             self.latest = snapshot
             _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
-            await running.copies.run(lambda: self._files.prune(SNAPSHOT_FILES_RETAINED))
+            # A snapshot that was received meanwhile may never be installed, so it replaces none.
+            await running.copies.run(
+                lambda: self._files.prune(SNAPSHOT_FILES_RETAINED, snapshot.path)
+            )
             # Another snapshot may have been received meanwhile.
             self._retained = self._files.snapshots()
             unneeded = self._unneeded()

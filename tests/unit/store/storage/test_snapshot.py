@@ -128,6 +128,12 @@ def test_renamed_snapshot_is_invalid(disk: FakeDisk) -> None:
         newest_valid(disk, DIRECTORY)
 
 
+def test_prune_does_not_count_snapshots_that_are_ahead_of_the_state(disk: FakeDisk) -> None:
+    paths = [make(disk, index) for index in (5, 10, 16, 100, 200)]
+    assert prune(disk, DIRECTORY, keep=2, newest=paths[2]) == [paths[0]]
+    assert snapshots(disk, DIRECTORY) == paths[:0:-1]
+
+
 def test_prune_keeps_the_newest(disk: FakeDisk) -> None:
     paths = [make(disk, index) for index in (5, 10, 200, 16)]
     assert prune(disk, DIRECTORY, keep=2) == [paths[1], paths[0]]
