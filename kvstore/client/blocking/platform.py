@@ -7,10 +7,12 @@ hand; `scripts/unasync.py` generates the rest of the blocking client from the as
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import queue
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -63,6 +65,9 @@ CLOSED_CHANNEL: Final = (ValueError,)
 
 current_thread = threading.current_thread
 
+_SIGNAL_CHECK_S: Final = 0.5
+"""The longest time for which a wait in the main thread delays a signal handler."""
+
 
 class Signal(threading.Condition):
     """A condition variable. Hold it while reading or modifying the state that it protects."""
@@ -75,7 +80,15 @@ class Signal(threading.Condition):
     def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         """Waits at most `timeout` seconds for `predicate()` to be true, and returns its value."""
         with self:
-            return super().wait_for(predicate, finite_timeout(timeout))
+            timeout = finite_timeout(timeout)
+            if threading.current_thread() is not threading.main_thread():
+                return super().wait_for(predicate, timeout)
+            # A signal does not end the wait if another thread receives it, or if it arrives just
+            # before the wait begins. Its handler would not run until the timeout.
+            deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+            while not (value := predicate()) and (left_s := deadline - time.monotonic()) > 0:
+                self.wait(min(left_s, _SIGNAL_CHECK_S))
+            return value
 
 
 def auto_start(resource: AbstractContextManager[T]) -> T:

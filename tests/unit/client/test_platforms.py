@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import signal
 import threading
 import time
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.aio import platform as tasks
 from kvstore.client.blocking import platform as threads
 from scripts.unasync import converted
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.conftest import Local
 
 BOTH = pytest.mark.parametrize("platform", [tasks, threads], ids=["asyncio", "blocking"])
@@ -113,3 +115,23 @@ def test_the_leases_of_an_asyncio_client_share_one_task() -> None:
 
     asyncio.run(main())
     local.close()
+
+
+def test_a_wait_in_the_main_thread_handles_a_signal_that_another_thread_receives() -> None:
+    changed = threads.Signal()
+
+    def receive() -> None:
+        with changed:  # The lock is free once the main thread waits.
+            signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    receiver = threading.Thread(target=receive)
+    started_at = time.monotonic()
+    try:
+        with pytest.raises(KeyboardInterrupt), changed:  # noqa: PT012
+            receiver.start()
+            changed.wait_for(lambda: False, within_s(2))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+        receiver.join()
+    assert time.monotonic() - started_at < within_s(1)
