@@ -227,3 +227,25 @@ async def test_agent_survives_a_registry_outage_and_reports_a_missing_namespace(
                 lambda: 'namespaces "elsewhere" not found' in log.read_text(),
                 "the missing namespace is logged",
             )
+
+
+@on_loop
+async def test_direct_registration_replaces_a_pod_but_not_its_successor(cluster: Cluster) -> None:
+    api = FakeKubernetes()
+    async with api.running(), AsyncClient(cluster.endpoints.split(",")) as client:
+        await client.registry.create_namespace("shop")
+        await client.registry.register_instance(instance("db", "direct", "10.1.0.1"))
+        await api.put("services", "db", SERVICE)
+
+        async def step(ids: set[str], *pods: dict[str, Any]) -> None:
+            async def has() -> bool:
+                return set(await found(client, "db")) == ids
+
+            await api.put("endpointslices", "db-x", slice_of("db", *pods))
+            await until(has, f"the instances are {ids}")
+
+        async with agent(cluster, api, "--register=shop", "--cluster=eu") as log:
+            await step({"direct", "db-1.eu"}, pod("db-0", "10.1.0.1"), pod("db-1", "10.1.0.2"))
+            await until(lambda: "not registering shop/db/db-0.eu" in log.read_text(), "logged")
+            await step({"direct"})
+            await step({"direct", "db-0.eu"}, pod("db-0", "10.1.0.3"))

@@ -95,6 +95,7 @@ class Importer:
         self._prefix = prefix
         self._origin = origin
         self._now_ms = now_ms
+        self._trust_empty = trust_empty
         self._first = not trust_empty
         """True while an empty list from the source may mean that it hides its instances."""
         self._moved: set[InstanceName] = set()
@@ -110,6 +111,9 @@ class Importer:
             )
 
         result = await self._execute(make_plan, dry_run=dry_run)
+        if self._trust_empty:
+            # Such a source lists all that exists, and may give a name to another instance later.
+            self._moved.clear()
         self._moved.update(result.moved)
         self._first = self._first and not snapshot.instances
         return result

@@ -50,7 +50,7 @@ class Settings:
     publish: frozenset[str]
     """Registry namespaces, or services as NAMESPACE/SERVICE, to publish."""
     delete_delay_s: float = 0.0
-    """How long a published Service is kept after its last instance has deregistered."""
+    """How long a published Service or port is kept after its last instance has deregistered."""
 
 
 class KubernetesAgent:
@@ -182,9 +182,13 @@ class KubernetesAgent:
         for name, revision, after in result.changes:
             action = "removed" if after is None else "changed" if revision else "registered"
             _LOG.info("%s/%s is %s", name.namespace, display_name(name), action)
-        self._problems.report(
-            "import", (f"cannot register {name}: {why}" for name, why in result.skipped.items())
+        problems = [f"cannot register {name}: {why}" for name, why in result.skipped.items()]
+        problems += (
+            f"not registering {name.namespace}/{display_name(name)}: an application has "
+            "registered its ID, or its address and port, directly"
+            for name in result.moved
         )
+        self._problems.report("import", problems)
 
 
 def _first(failed: BaseExceptionGroup[BaseException]) -> BaseException:
