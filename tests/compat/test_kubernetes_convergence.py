@@ -24,7 +24,7 @@ import yaml
 from kvstore.client import Client
 from kvstore.client.registry import Health, Instance, Selection, Status
 from tests.support.builds import ROOT
-from tests.support.kubernetes import Api, collection_path, control_plane, write_kubeconfig
+from tests.support.kubernetes import Api, collection_path, control_plane, routes, write_kubeconfig
 from tests.support.kubernetes_proxy import FaultyProxy
 from tests.support.servers import make_cluster
 from tests.support.third_party import started
@@ -228,19 +228,6 @@ class Scenario:
             time.sleep(0.2)
 
 
-def routes(spec: Any, slices: list[Any]) -> list[tuple[int, int, str, str, bool]]:
-    """Joins a Service to its slices as kube-proxy does: by address family and port name."""
-    return sorted(
-        (port["port"], target["port"], *e["addresses"], e.get("zone", ""), e["conditions"]["ready"])
-        for port in spec["ports"]
-        for each in slices
-        if each["addressType"] in spec["ipFamilies"]
-        for target in each["ports"] or ()
-        if target["name"] == port["name"]
-        for e in each["endpoints"] or ()
-    )
-
-
 def prepare(api: Api) -> None:
     """Creates the agent's permissions, the pods' Services, and objects as version 0.1 published."""
     api.create("/api/v1/namespaces", {"metadata": {"name": "kvstore"}})
@@ -321,3 +308,35 @@ def test_both_sides_converge(seed: int, port: int, tmp_path: Path) -> None:
             assert "-kvstore-" in path or path.rpartition("/")[2] in PUBLISHED
     statuses = Counter((method, status) for method, _, _, status in proxy.writes)
     print(f"steps: {scenario.steps}\nfaults: {proxy.faults}\nwrites: {statuses}")
+
+
+def test_main_port_is_the_first_that_the_service_declares(port: int, tmp_path: Path) -> None:
+    """The controller writes a slice's ports in an order of its own."""
+    declared = {
+        "shop": {"http": 5000, "metrics": 9100},
+        "db": {"postgresql": 5432, "metrics": 9187},
+        "cache": {"redis": 6379, "metrics": 9121},
+        "java": {"http": 8080, "debug": 5005, "jmx": 9010},
+        "rpc": {"grpc": 9000, "admin": 9001},
+    }
+    api = Api(port)
+    prepare(api)
+    for number, (name, ports) in enumerate(declared.items(), 1):
+        listed = [{"name": each, "port": 1000 + at} for at, each in enumerate(ports)]
+        targets = [each | {"targetPort": ports[each["name"]]} for each in listed]
+        spec = {"selector": {"app": name}, "ports": targets}
+        api.create(SERVICES, {"metadata": {"name": name}, "spec": spec})
+        spec = {"nodeName": "node", "containers": [{"name": "c", "image": "none"}]}
+        api.create(PODS, {"metadata": {"name": name, "labels": {"app": name}}, "spec": spec})
+        status = {"podIP": f"10.1.0.{number}", "conditions": [{"type": "Ready", "status": "True"}]}
+        assert api.request("PATCH", f"{PODS}/{name}/status", {"status": status})[0] == 200
+    config = write_kubeconfig(tmp_path / "config", f"https://127.0.0.1:{port}", "agent")
+    with make_cluster(tmp_path / "registry") as registry, Client(registry.endpoints) as client:
+        command = [sys.executable, "-m", "kvstore.cli.main", "agent", "kubernetes", "--register=*"]
+        command += [f"--endpoints={registry.endpoints}", f"--kubeconfig={config}"]
+        with started(command, tmp_path / "agent.log"):
+            found = client.registry.get_instances
+            until(lambda: all(list(found(name)) for name in declared), "the pods are registered")
+        for name, ports in declared.items():
+            (instance,) = found(name)
+            assert (instance.port, instance.ports) == (next(iter(ports.values())), ports)

@@ -20,7 +20,7 @@ from tests.support.third_party import started
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-__all__ = ("Api", "api_server", "collection_path", "control_plane", "write_kubeconfig")
+__all__ = ("Api", "api_server", "collection_path", "control_plane", "routes", "write_kubeconfig")
 
 VERSION = "1.37.3"
 LIBRARIES = "v0.37.3"
@@ -190,3 +190,16 @@ def collection_path(document: Any) -> str:
     plural = kind[:-1] + "ies" if kind.endswith("y") else kind + "s"
     within = document["metadata"].get("namespace")
     return f"{start}/namespaces/{within}/{plural}" if within else f"{start}/{plural}"
+
+
+def routes(spec: Any, slices: list[Any]) -> list[tuple[int, int, str, str, bool]]:
+    """Joins a Service to its slices as kube-proxy does: by address family and port name."""
+    return sorted(
+        (port["port"], target["port"], *e["addresses"], e.get("zone", ""), e["conditions"]["ready"])
+        for port in spec["ports"]
+        for each in slices
+        if each["addressType"] in spec["ipFamilies"]
+        for target in each["ports"] or ()
+        if target["name"] == port["name"]
+        for e in each["endpoints"] or ()
+    )

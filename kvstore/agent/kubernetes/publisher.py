@@ -56,7 +56,8 @@ class Publisher:
     ) -> None:
         """`selected` lists the namespaces, or services as NAMESPACE/SERVICE, to publish. A Service
         is deleted after it has had no instances for `delete_delay_s`, if `read_service` confirms
-        that. It reads a service's keys from the registry, or raises SourceError."""
+        that. It reads a service's keys from the registry, or raises SourceError. A port without
+        instances is removed after the same delay."""
         self._api = api
         self._services = services
         self._slices = slices
@@ -71,6 +72,8 @@ class Publisher:
         self._owned_slices: dict[Name, dict[Name, Object]] = {}
         """The agent's slices by service."""
         self._empty_since: dict[Name, float] = {}
+        self._unused_since: dict[Name, dict[int, float]] = {}
+        """For each Service, when each of its port numbers lost its last instance."""
         self._queue: WorkQueue[Name] = WorkQueue()
         self._skips = ProblemLog()
         self._failures = ProblemLog()
@@ -168,6 +171,7 @@ class Publisher:
         instances = list(self._instances.get(name, {}).values())
         service = self._services.get(name)
         slices = dict(self._owned_slices.get(name, {}))
+        unused_since = self._unused_since.pop(name, {})
         if service is not None and (obstacle := _obstacle(service)):
             self._empty_since.pop(name, None)
             self._skips.report(
@@ -192,6 +196,8 @@ class Publisher:
             await self._delete_when_due(name, service)
             return
         self._empty_since.pop(name, None)
+        if service is not None:
+            self._keep_unused_ports(name, service, desired.service["spec"]["ports"], unused_since)
         try:
             service = await self._put(SERVICES, service, desired.service)
         except SourceError:
@@ -200,6 +206,25 @@ class Publisher:
                 await self._write_slices(slices, _owned_by(service, desired.slices))
             raise
         await self._write_slices(slices, _owned_by(service, desired.slices))
+
+    def _keep_unused_ports(
+        self, name: Name, service: Object, ports: list[Object], since: Mapping[int, float]
+    ) -> None:
+        """Adds the Service's ports without instances to `ports`, for a delay that lets the
+        instances restart."""
+        now, delay_s = asyncio.get_running_loop().time(), self._delete_delay_s
+        used = {each["port"] for each in ports}
+        for each in service["spec"].get("ports") or ():
+            # Kubernetes allows a port without a name only if it is the only one.
+            if each["port"] not in used and each.get("name"):
+                unused_at = since.get(each["port"], now)
+                self._unused_since.setdefault(name, {})[each["port"]] = unused_at
+                if now < unused_at + delay_s:
+                    ports.append(each)
+        ports.sort(key=lambda each: each["name"])
+        deadlines = [at + delay_s for at in self._unused_since.get(name, {}).values()]
+        if pending := [at for at in deadlines if at > now]:
+            self._queue.add_after(name, min(pending) - now)
 
     async def _write_slices(self, before: Mapping[Name, Object], desired: Sequence[Object]) -> None:
         """Writes the desired slices and then deletes the others. One failure does not prevent the

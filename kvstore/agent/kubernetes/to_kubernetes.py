@@ -2,8 +2,9 @@
 Performs no I/O.
 
 The Service has no selector, so Kubernetes does not manage its endpoints. It depends on all
-registered instances, healthy or not, so that a failed health check never changes it. A slice has
-one address family and one set of ports, so instances that differ in either go into separate slices.
+registered instances, healthy or not, so that a failed health check never changes it, and its ports
+keep their numbers, because those are part of the address that pods call. A slice has one address
+family and one set of ports, so instances that differ in either go into separate slices.
 """
 
 from __future__ import annotations
@@ -107,20 +108,21 @@ def _service_ports(
 ) -> tuple[dict[str, int], dict[str, str]]:
     """Returns the Service's port numbers by name, and the Service port for each instance port name.
 
-    Each name gets the number that most instances use. Kubernetes rejects duplicate numbers, so
-    names with the same number share one Service port, which keeps its name while that is in use.
+    An existing port keeps its number, and a new one gets the number that most instances use.
+    Kubernetes rejects duplicate numbers, so names with the same number share one Service port,
+    which keeps its name while that is in use.
     """
     counts: dict[str, Counter[int]] = defaultdict(Counter)
     for instance in instances:
         for name, number in instance.ports.items():
             if number:
                 counts[name][number] += 1
-    current = {each.get("name") for each in existing}
+    current = {each.get("name"): each["port"] for each in existing}
     names: dict[int, str] = {}
     aliases = {}
     for name in sorted(counts, key=lambda each: (each not in current, -counts[each].total(), each)):
         _, number = min((-uses, number) for number, uses in counts[name].items())
-        aliases[name] = names.setdefault(number, name)
+        aliases[name] = names.setdefault(current.get(name, number), name)
     return {name: number for number, name in names.items()}, aliases
 
 
@@ -135,8 +137,8 @@ def _slice_ports(instance: Instance, aliases: Mapping[str, str]) -> tuple[_Ports
     for name, number in own.items():
         if ports.setdefault(aliases[name], number) != number:
             problem = (
-                f"its port {name} is unreachable, because other instances use the same number for "
-                f"{name} and {aliases[name]}"
+                f"its port {name} is unreachable, because the Service's port {aliases[name]} has "
+                "the number that most instances use for it; change that number in the Service"
             )
     return tuple(sorted(ports.items())), problem
 

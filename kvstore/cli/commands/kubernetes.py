@@ -55,8 +55,8 @@ _EXAMPLES = (
     type=DURATION,
     default="10s",
     show_default=True,
-    help="With --publish: time to keep a Service and its cluster IP after its last instance has "
-    "deregistered.",
+    help="With --publish: time to keep a Service and its cluster IP, or one of its ports, after "
+    "its last instance has deregistered.",
 )
 @click.option(
     "--cluster",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -216,3 +217,93 @@ def test_fields_set_by_kubernetes_are_preserved() -> None:
     assert merged["spec"]["clusterIP"] == "10.9.9.9"
     assert merged["status"] == {}
     assert with_fields(merged, result.service) is None
+
+
+def slice_of(ports: dict[str, int], *endpoints: dict[str, Any], family: str = "IPv4") -> Any:
+    return {
+        "metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "cart"}},
+        "addressType": family,
+        "ports": [{"name": name, "port": number} for name, number in ports.items()],
+        "endpoints": list(endpoints),
+    }
+
+
+def at(address: str, pod: str = "", **conditions: bool) -> dict[str, Any]:
+    target = {"targetRef": {"kind": "Pod", "name": pod}} if pod else {}
+    return {"addresses": [address], "conditions": conditions, **target}
+
+
+def imported(declared: list[str], *slices: Any) -> dict[str, Instance]:
+    """Returns the instances by ID, which must not depend on the order of the slices."""
+    ports = [
+        {"name": name, "port": 1, "protocol": "UDP" if name == "dns" else "TCP"}
+        for name in declared
+    ]
+    services = {NAME: {"metadata": {}, "spec": {"ports": ports}}}
+    results = []
+    for order in permutations(slices):
+        snapshot = instances_of(services, order, {}, "eu", ServiceSelector(frozenset({""})))
+        assert not snapshot.skipped
+        results.append({each.id: (each.port, each) for each in snapshot.instances})
+        assert len(results[-1]) == len(snapshot.instances)
+    assert all(each == results[0] for each in results)
+    return {id_: each for id_, (_, each) in results[0].items()}
+
+
+@pytest.mark.parametrize(
+    ("declared", "main"),
+    [
+        (["http", "metrics", "debug"], 5000),
+        (["debug", "http"], 5005),
+        (["dns", "http", "metrics"], 5000),
+        (["not-offered", "http", "metrics"], 5000),
+    ],
+)
+def test_main_port_follows_the_order_of_the_service(declared: list[str], main: int) -> None:
+    for ports in permutations({"http": 5000, "metrics": 9100, "debug": 5005}.items()):
+        (found,) = imported(declared, slice_of(dict(ports), at("10.0.0.1"))).values()
+        assert (found.port, found.ports) == (main, dict(ports))
+
+
+def test_pod_without_the_main_port_gets_none_of_its_traffic() -> None:
+    found = imported(
+        ["http", "metrics"],
+        slice_of({"metrics": 9100, "http": 5000}, at("10.0.0.1", "web")),
+        slice_of({"metrics": 9100}, at("10.0.0.2", "worker")),
+    )
+    assert {id_: each.port for id_, each in found.items()} == {"web.eu": 5000, "worker.eu": 0}
+    assert found["worker.eu"].ports["metrics"] == 9100
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ((at("10.0.0.1"), 8080), (at("10.0.0.1"), 8081)),
+        ((at("10.0.0.1", "host"), 8080), (at("10.0.0.1", "host"), 8081)),
+        ((at("10.0.0.1", "host"), 8080), (at("10.0.0.2", "host"), 8080)),
+        ((at("10.0.0.1", "a"), 8080), (at("10.0.0.1", "b"), 8080)),
+    ],
+)
+def test_endpoints_that_resemble_each_other_are_all_registered(first: Any, second: Any) -> None:
+    slices = [slice_of({"http": port}, endpoint) for endpoint, port in (first, second)]
+    both = imported(["http"], *slices)
+    assert {(each.address, each.port) for each in both.values()} == {
+        (*endpoint["addresses"], port) for endpoint, port in (first, second)
+    }
+    failed = slice_of({"http": second[1]}, second[0] | {"conditions": {"ready": False}})
+    assert set(imported(["http"], slices[0], failed)) < set(both), "the other keeps its ID"
+
+
+def test_one_server_in_several_slices_is_one_instance() -> None:
+    found = imported(
+        ["http", "metrics"],
+        slice_of({"metrics": 9100}, at("10.0.0.1")),
+        slice_of({"http": 80}, at("10.0.0.1"), at("10.0.0.2", "moved", **ENDING)),
+        slice_of({"http": 80}, at("10.0.0.2", "moved"), at("10.0.0.3", "dual")),
+        slice_of({"http": 80}, at("fd00::3", "dual"), family="IPv6"),
+    )
+    assert {id_: (i.address, i.port, len(i.ports), i.status) for id_, i in found.items()} == {
+        "10.0.0.1.eu": ("10.0.0.1", 80, 2, Status.UP),
+        "moved.eu": ("10.0.0.2", 80, 1, Status.UP),
+        "dual.eu": ("10.0.0.3", 80, 1, Status.UP),
+    }

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -22,6 +24,7 @@ from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from tests.support.fake_kubernetes import FakeKubernetes
+from tests.support.kubernetes import routes
 from tests.support.time_limits import within_s
 from tests.unit.store.node.on_loop import on_loop
 
@@ -37,6 +40,16 @@ class Kubernetes(FakeKubernetes):
     def addresses(self) -> list[str]:
         slices = self.named("endpointslices").values()
         return sorted(e["addresses"][0] for each in slices for e in each["endpoints"])
+
+    def ports(self) -> dict[str, int]:
+        service = self.named("services")["cart"]
+        return {each["name"]: each["port"] for each in service["spec"]["ports"]}
+
+    def reached(self, port: int) -> set[tuple[str, int]]:
+        """Returns where a call of the Service's port may land."""
+        spec = self.named("services")["cart"]["spec"]
+        found = routes(spec, list(self.named("endpointslices").values()))
+        return {(ip, target) for number, target, ip, _, ready in found if number == port and ready}
 
 
 @pytest.fixture(autouse=True)
@@ -71,8 +84,8 @@ async def publishing(
                 await api.close()
 
 
-def register(publisher: Publisher, id_: str, address: str, port: int = 80) -> None:
-    instance = Instance("shop", "cart", id_, address, {"http": port})
+def register(publisher: Publisher, id_: str, address: str, **ports: int) -> None:
+    instance = Instance("shop", "cart", id_, address, ports or {"http": 80})
     key = instance_key(instance.name)
     pair = KeyValue(key, encode(instance), 1, 1, 1, 0)
     publisher.on_event(TreeEvent(TreeChange.ADDED, 1, key, pair))
@@ -126,10 +139,10 @@ async def test_failed_write_is_retried_and_logged_once(caplog: pytest.LogCapture
 
         fake.intercept = reject_service_updates
         deregister(publisher, "a")
-        register(publisher, "b", "10.0.0.2", 81)
+        register(publisher, "b", "10.0.0.2", http=80, admin=81)
         await until(lambda: len(rejected) >= 5 and fake.addresses() == ["10.0.0.2"])
         fake.intercept = lambda _: None
-        await until(lambda: fake.named("services")["cart"]["spec"]["ports"][0]["port"] == 81)
+        await until(lambda: fake.ports() == {"http": 80, "admin": 81})
     assert caplog.text.count("(500)") == 1
 
 
@@ -142,6 +155,70 @@ async def test_service_survives_a_restart_of_its_only_instance() -> None:
         register(publisher, "b", "10.0.0.2")
         await until(fake.addresses)
         assert fake.named("services")["cart"] == before
+
+
+@pytest.mark.parametrize("seed", range(3))
+@on_loop
+async def test_no_call_fails_while_instances_restart_on_other_ports(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Calls the Service before each request to the API server, and so after each write."""
+    monkeypatch.setattr(limits, "REQUEST_BURST", 10_000)
+    chance, calls = random.Random(seed), Counter[str]()
+    numbers = iter(chance.sample(range(20_000, 30_000), 100))
+    live = {"a": ("10.0.0.1", 80), "b": ("10.0.0.1", 9002), "c": ("10.0.0.3", 9002)}
+    async with publishing(delete_delay_s=1_000) as (fake, publisher):
+
+        def call(_: object = None) -> None:
+            reached = fake.reached(80)
+            calls["sent"] += 1
+            calls["failed"] += not reached & set(live.values())
+            calls["misplaced"] += len(reached - http)
+
+        async def settled() -> None:
+            await until(lambda: fake.reached(80) == set(live.values()))
+            call()
+
+        http = set(live.values())
+        for id_ in "bc":
+            register(publisher, id_, live[id_][0], http=9002, admin=9100)
+        await settled()
+        fake.intercept = call
+        for _ in range(15):
+            id_ = chance.choice("abc")
+            address, _ = live.pop(id_)
+            deregister(publisher, id_)
+            await settled()
+            live[id_] = address, next(numbers)
+            http.add(live[id_])
+            admin = {"admin": next(numbers)} if chance.random() < 0.3 else {}
+            register(publisher, id_, address, http=live[id_][1], **admin)
+            await settled()
+            assert fake.ports() == {"http": 80, "admin": 9100}
+    assert calls["sent"] >= 60
+    assert (calls["failed"], calls["misplaced"]) == (0, 0)
+
+
+@on_loop
+async def test_port_without_instances_is_removed_after_the_delay() -> None:
+    async with publishing(delete_delay_s=0.3) as (fake, publisher):
+        register(publisher, "b", "10.0.0.2", http=80, admin=81)
+        await until(lambda: "admin" in fake.ports())
+        clock = asyncio.get_running_loop().time
+        deregistered_at = clock()
+        deregister(publisher, "b")
+        await until(lambda: fake.ports() == {"http": 80})
+        assert clock() - deregistered_at >= 0.29
+
+
+@on_loop
+async def test_port_number_that_a_user_chose_is_kept() -> None:
+    async with publishing() as (fake, publisher):
+        service = fake.named("services")["cart"]
+        ports = [{"name": "http", "port": 8000}]
+        await fake.put("services", "cart", service | {"spec": service["spec"] | {"ports": ports}})
+        register(publisher, "b", "10.0.0.2", http=81)
+        await until(lambda: fake.reached(8000) == {("10.0.0.1", 80), ("10.0.0.2", 81)})
 
 
 @on_loop
