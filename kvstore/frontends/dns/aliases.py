@@ -8,6 +8,7 @@ additional section. A target that is missing, hidden or part of a loop adds noth
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import lcm
 
 from dns.rdatatype import RdataType
 
@@ -39,10 +40,10 @@ def follow_aliases(answer: DnsAnswer, name: bytes, kind: int, lookup: Lookup) ->
             answer.groups += follower.chain(record.data, kinds, record.ttl_s, {name})
         elif record.type == _SRV and added < ALIAS_RECORDS_MAX:
             target = record.data[_SRV_TARGET_OFFSET:]
-            if target not in answer.additional:
-                groups = follower.chain(target, _ADDRESS_TYPES, record.ttl_s, set())
-                answer.additional[target] = [each for group in groups for each in group]
-                added += len(answer.additional[target])
+            if target not in answer.additional and target not in answer.alias_addresses:
+                groups = list(follower.chain(target, _ADDRESS_TYPES, record.ttl_s, set()))
+                answer.alias_addresses[target] = groups
+                added += sum(map(len, groups))
     if follower.dependencies:
         answer.basis = CombinedDependency(answer.basis, *follower.dependencies)
 
@@ -79,6 +80,7 @@ class _Follower:
             return []
         self.dependencies.append(found.basis)
         self._answer.uncacheable = self._answer.uncacheable or found.uncacheable
+        self._answer.pages = lcm(self._answer.pages, found.pages)
         if found.service is not None and found.groups:
             self._answer.alias_targets.add(found.service)
         return found.groups

@@ -1,4 +1,4 @@
-"""Builds DNS answers from the catalog. Uses no clock, randomness or network.
+"""Builds DNS answers from the catalog. Uses no clock or network.
 
 1. Answers contain only routable instances: healthy (UP, DEGRADED) and not on standby
    (`kvstore.model.routability`).
@@ -16,8 +16,11 @@
 
 from __future__ import annotations
 
+import random
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import ceil, lcm
 from sys import intern
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -136,10 +139,15 @@ class DnsAnswer:
 
     rcode: Rcode = Rcode.NOERROR
     groups: list[list[Record]] = field(default_factory=list)
-    """The answer section. Each group is rotated independently for round-robin."""
+    """The answer section. Each group starts at a random record in each response."""
     authority: list[Record] = field(default_factory=list)
     additional: dict[bytes, list[Record]] = field(default_factory=dict)
     """Additional records, keyed by the name or record that refers to them."""
+    alias_addresses: dict[bytes, list[list[Record]]] = field(default_factory=dict)
+    """Additional records of the SRV targets that are aliases, in groups like the answer section."""
+    page_seed: int = 0
+    pages: int = 1
+    """The number of different answers to this query. This is number `page_seed % pages`."""
     basis: Dependency = None
     service: ServiceName | None = None
     """The local service whose instances are in the answer."""
@@ -176,32 +184,27 @@ class AnswerBuilder:
         self._name_server = b"\x02ns" + main
         self._hostmaster = b"\x0ahostmaster" + main
 
-    def answer(self, parsed: ParsedName, owner: bytes, kind: int, rotation: int = 0) -> DnsAnswer:
+    def answer(self, parsed: ParsedName, owner: bytes, kind: int, page_seed: int = 0) -> DnsAnswer:
         """Builds the answer to a query for records of type `kind` at `owner`, whose parsed form is
         `parsed`.
 
-        `rotation` changes on every call and selects a different subset when there are too many
-        instances.
+        `page_seed` is a random number that selects the page if there are too many instances.
         """
-        answer = DnsAnswer(basis=parsed.service)
-        exists = self._fill(answer, parsed, owner, kind, rotation)
+        answer = DnsAnswer(basis=parsed.service, page_seed=page_seed)
+        exists = self._fill(answer, parsed, owner, kind)
         if not answer.groups:
             answer.rcode = Rcode.NOERROR if exists else Rcode.NXDOMAIN
             answer.authority = [self._soa(parsed, self._negative_ttl_s(parsed))]
         return answer
 
-    def _fill(
-        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
-    ) -> bool:
+    def _fill(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         """Adds the matching records. Returns False if the name does not exist."""
         ttl_s = self._settings.ttl_s
         match parsed.target:
             case NameKind.SERVICE | NameKind.PORT | NameKind.INSTANCE | NameKind.PROTOCOL:
-                return self._of_service(answer, parsed, owner, kind, rotation)
+                return self._of_service(answer, parsed, owner, kind)
             case NameKind.QUERY:
-                return parsed.service is not None and self._of_service(
-                    answer, parsed, owner, kind, rotation
-                )
+                return parsed.service is not None and self._of_service(answer, parsed, owner, kind)
             case NameKind.APEX:
                 self._apex(answer, parsed, kind)
             case NameKind.NAME_SERVER:
@@ -219,7 +222,7 @@ class AnswerBuilder:
                     return False
                 _add(answer, kind, [records.address(owner, ttl_s, packed)])
             case NameKind.BALANCED:
-                return self._balanced(answer, parsed, owner, kind, rotation)
+                return self._balanced(answer, parsed, owner, kind)
             case NameKind.REVERSE:
                 return self._reverse(answer, parsed, owner, kind)
             case NameKind.NODE:
@@ -259,17 +262,15 @@ class AnswerBuilder:
 
     # ---- services --------------------------------------------------------------------------
 
-    def _of_service(
-        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
-    ) -> bool:
-        found = self._find(parsed, rotation)
+    def _of_service(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
+        found = self._page(answer, self._find(parsed), kind)
         if not found.instances:
             return self._is_tag_suffix(parsed)
         answer.service = parsed.service
         if parsed.target is NameKind.PROTOCOL:
             return True
         if parsed.target is not NameKind.PORT:
-            self._addresses(answer, found, parsed.zone, owner, kind, rotation)
+            self._addresses(answer, found, parsed.zone, owner, kind)
         if kind in (SRV, ANY):
             self._srv(answer, found, parsed, owner)
         if kind in (TXT, ANY) and parsed.target is not NameKind.PORT:
@@ -278,9 +279,7 @@ class AnswerBuilder:
             answer.groups.append(_distinct(lines))
         return True
 
-    def _balanced(
-        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
-    ) -> bool:
+    def _balanced(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         """Adds the gateways, which accept requests even for a service without healthy instances.
         Gateways in the service's namespace take precedence over those in the default namespace."""
         namespace, _, name = parsed.detail.partition("/")
@@ -294,7 +293,7 @@ class AnswerBuilder:
             gateways = parsed._replace(
                 service=ServiceName(gateway_namespace, GATEWAY), domain=domain
             )
-            found = self._find(gateways, rotation)
+            found = self._find(gateways)
             # Clients that resolve a gateway through this zone are internal and have no API key.
             instances = [each for each in found.instances if OPEN_LABEL in each.metadata.items()]
             if port:
@@ -302,10 +301,11 @@ class AnswerBuilder:
             if instances or port:
                 found = _Selection(instances, found.ttl_s)
             if found.instances:
+                found = self._page(answer, found, kind)
                 answer.service = gateways.service
                 if kind in (SRV, ANY):
                     self._srv(answer, found, gateways, owner, port)
-                self._addresses(answer, found, parsed.zone, owner, kind, rotation)
+                self._addresses(answer, found, parsed.zone, owner, kind)
                 return True
         return False
 
@@ -323,13 +323,13 @@ class AnswerBuilder:
             for tag in instance.tags
         )
 
-    def _find(self, parsed: ParsedName, rotation: int) -> _Selection:
+    def _find(self, parsed: ParsedName) -> _Selection:
         assert parsed.service is not None
         service = self._services.service(parsed.service)
         if service is None:
             return _Selection((), 0)
         if parsed.query is not None:
-            return self._by_query(parsed.query, service, rotation)
+            return self._by_query(parsed.query, service)
         drains = False
         instances: list[Instance] = []
         matches = _predicate(parsed, service)
@@ -338,21 +338,37 @@ class AnswerBuilder:
                 drains = drains or instance.status is Status.DRAINING
             elif matches(instance):
                 instances.append(instance)
-        instances = _subset(list(routable(instances)), rotation)
-        return _Selection(instances, 0 if drains else self._ttl_s(instances))
+        selected = routable(instances)
+        return _Selection(selected, 0 if drains else self._ttl_s(selected))
 
-    def _by_query(self, query: QueryExecution, service: Instances, rotation: int) -> _Selection:
+    def _by_query(self, query: QueryExecution, service: Instances) -> _Selection:
         """Returns the instances that a prepared query selects, using the query's own health
         criteria."""
-        found = list(routable([each for each in service.instances() if query.matches(each)]))
-        near = [each for each in found if query.is_near(each)] if query.near else []
-        instances = _subset(found, rotation)
-        if near and len(found) > len(instances):
-            instances = list(dict.fromkeys((*near, *instances)))[:ANSWER_INSTANCES_MAX]
+        found = routable([each for each in service.instances() if query.matches(each)])
+        near = next(filter(query.is_near, found), None) if query.near else None
         ttl_s = query.ttl_s
         if ttl_s is None:
-            ttl_s = 0 if _is_draining(service) else self._ttl_s(instances)
-        return _Selection(instances, ttl_s, node_of(near[0]) if near else "")
+            ttl_s = 0 if _is_draining(service) else self._ttl_s(found)
+        return _Selection(found, ttl_s, node_of(near) if near else "")
+
+    def _page(self, answer: DnsAnswer, found: _Selection, kind: int) -> _Selection:
+        """Returns one of several equal parts of a selection that is too large for an answer.
+
+        Priorities and address families are divided separately, so that every page has some of each.
+        """
+        if len(found.instances) <= ANSWER_INSTANCES_MAX:
+            return found
+        classes: defaultdict[tuple[int, int], list[Instance]] = defaultdict(list)
+        by_family = kind in (A, AAAA)
+        for each in found.instances:
+            family = len(packed_address(each.address) or b"") if by_family else 0
+            classes[self._priority(each, found.near), family].append(each)
+        page: list[Instance] = []
+        for instances in classes.values():
+            pages = ceil(len(instances) / (ANSWER_INSTANCES_MAX // len(classes)))
+            page += instances[answer.page_seed % pages :: pages]
+            answer.pages = lcm(answer.pages, pages)
+        return found._replace(instances=page)
 
     def _ttl_s(self, instances: Iterable[Instance]) -> int:
         ttl_s = self._settings.ttl_s
@@ -362,20 +378,14 @@ class AnswerBuilder:
         return ttl_s
 
     def _addresses(
-        self,
-        answer: DnsAnswer,
-        found: _Selection,
-        zone: Zone,
-        owner: bytes,
-        kind: int,
-        rotation: int,
+        self, answer: DnsAnswer, found: _Selection, zone: Zone, owner: bytes, kind: int
     ) -> None:
         """Adds A and AAAA records, or a CNAME if the instances have only host names."""
         if kind not in (A, AAAA, CNAME, ANY):
             return
         near: list[Record] = []
         far: list[Record] = []
-        hosts: list[bytes] = []
+        hosts: dict[int, list[bytes]] = {}
         for instance in found.instances:
             address = self._address(answer, instance, owner, kind)
             packed = packed_address(address)
@@ -383,7 +393,7 @@ class AnswerBuilder:
                 group = near if self._priority(instance, found.near) == NEAR else far
                 group.append(records.address(owner, found.ttl_s, packed))
             elif (host := host_wire(address)) is not None:
-                hosts.append(host)
+                hosts.setdefault(self._priority(instance, found.near), []).append(host)
         if hosts and kind != ANY and zone.kind is ZoneKind.CONSUL:
             # As in Consul, addresses of the other family do not hide a host name.
             near, far = ([each for each in group if each.type == kind] for group in (near, far))
@@ -393,10 +403,7 @@ class AnswerBuilder:
             if far:
                 _add(answer, kind, [each for each in _distinct(far) if each not in close])
         elif hosts:
-            hosts = list(dict.fromkeys(hosts))
-            alias = records.name_record(owner, CNAME, found.ttl_s, hosts[rotation % len(hosts)])
-            answer.groups.append([alias])
-            answer.uncacheable = len(hosts) > 1
+            _add_alias(answer, owner, found.ttl_s, hosts[min(hosts)])
 
     def _srv(
         self,
@@ -495,7 +502,7 @@ class AnswerBuilder:
         _add(answer, kind, [records.address(owner, ttl_s, each) for each in found])
         hosts = [] if found else [each for text in addresses if (each := host_wire(text))]
         if hosts and kind in (A, AAAA, CNAME, ANY):
-            answer.groups.append([records.name_record(owner, CNAME, ttl_s, hosts[0])])
+            _add_alias(answer, owner, ttl_s, hosts)
         about = [records.txt(owner, ttl_s, [text]) for text in node_txt(fields)]
         _add(answer, kind, about)
         if about and kind != ANY:
@@ -528,12 +535,12 @@ def _add(answer: DnsAnswer, kind: int, group: Iterable[Record]) -> None:
         answer.groups.append(matching)
 
 
-def _subset(found: list[Instance], rotation: int) -> list[Instance]:
-    """Limits the instances to the maximum per answer, choosing a different subset on each call."""
-    if len(found) <= ANSWER_INSTANCES_MAX:
-        return found
-    begin = rotation * ANSWER_INSTANCES_MAX % len(found)
-    return (found[begin:] + found[:begin])[:ANSWER_INSTANCES_MAX]
+def _add_alias(answer: DnsAnswer, owner: bytes, ttl_s: int, hosts: Iterable[bytes]) -> None:
+    """Adds a CNAME to a random one of `hosts`, because a name can have only one."""
+    distinct = list(dict.fromkeys(hosts))
+    answer.uncacheable = len(distinct) > 1
+    host = random.choice(distinct) if answer.uncacheable else distinct[0]
+    answer.groups.append([records.name_record(owner, CNAME, ttl_s, host)])
 
 
 def _distinct(group: Iterable[Record]) -> list[Record]:

@@ -36,6 +36,7 @@ __all__ = (
     "QUERY_BYTES_MAX",
     "QUERY_FORMS_MAX",
     "QUOTA_SHARE",
+    "RANDOM_BITS",
     "SPARE_SLICE_S",
     "TCP_BYTES_MAX",
     "TCP_CONNECTIONS_MAX",
@@ -73,8 +74,11 @@ UDP_BATCH_MAX: Final = 12
 """Maximum number of queries that are read before their responses are sent."""
 
 ANSWER_INSTANCES_MAX: Final = 1_000
-"""Maximum number of instances per answer. Larger services return a different subset each time an
-answer is built. More SRV records would barely fit in 64 KiB."""
+"""Maximum number of instances per answer. A larger service is divided into pages, and each query
+gets a random one. More SRV records would barely fit in 64 KiB."""
+RANDOM_BITS: Final = 30
+"""Size of the random numbers that select a page or a first record. Python divides larger integers
+more slowly."""
 NEGATIVE_TTL_S_MAX: Final = 5
 """Upper limit on the negative caching TTL, which is otherwise the zone's TTL."""
 
@@ -141,8 +145,8 @@ REMOTE_WATCHED_MAX: Final = 100
 accept 200 connections per client address."""
 REMOTE_WATCHED_INSTANCES_MAX: Final = 20_000
 """Maximum total number of instances in watched services. Each takes about 1 KB."""
-REMOTE_INSTANCES_MAX: Final = 1_000
-"""Maximum number of cached instances per service."""
+REMOTE_INSTANCES_MAX: Final = 10_000
+"""Maximum number of cached instances per service. Real responses reach `REMOTE_BYTES_MAX` first."""
 REMOTE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of the JSON response for one service."""
 REMOTE_LOOKUP_COST_S: Final = 0.000_5

@@ -70,7 +70,7 @@ class RemoteAnswerBuilder:
         self._may_read = may_read
 
     def answer(
-        self, parsed: ParsedName, owner: bytes, kind: int, rotation: int
+        self, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
     ) -> DnsAnswer | RemoteService | None:
         """Builds the answer for a name in a remote datacenter.
 
@@ -85,7 +85,7 @@ class RemoteAnswerBuilder:
             mirror = self._mirrors.lookup(remote, _remote_service_name(parsed))
         if mirror.waiters is not None:
             return mirror
-        answer = self._build(mirror, parsed, owner, kind, rotation)
+        answer = self._build(mirror, parsed, owner, kind, page_seed)
         if answer is not None:
             answer.basis = RemoteDependency((mirror,))
         return answer
@@ -125,7 +125,7 @@ class RemoteAnswerBuilder:
         parsed: ParsedName,
         owner: bytes,
         kind: int,
-        rotation: int,
+        page_seed: int,
     ) -> DnsAnswer | RemoteService:
         """Returns the answer from the first datacenter that has one, or `local_answer`.
 
@@ -142,7 +142,7 @@ class RemoteAnswerBuilder:
                 pending = pending or mirror
                 continue
             remote_name = parsed.in_datacenter(remote.name.lower())
-            answer = self._build(mirror, remote_name, owner, kind, rotation)
+            answer = self._build(mirror, remote_name, owner, kind, page_seed)
             if answer is None or answer.rcode is not Rcode.NOERROR:
                 continue
             if mirror.is_fresh:
@@ -159,7 +159,7 @@ class RemoteAnswerBuilder:
         return found
 
     def _build(
-        self, mirror: RemoteService, parsed: ParsedName, owner: bytes, kind: int, rotation: int
+        self, mirror: RemoteService, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
     ) -> DnsAnswer | None:
         if mirror.instances is None:
             return None
@@ -168,7 +168,7 @@ class RemoteAnswerBuilder:
             settings = replace(settings, ttl_s=mirror.found.ttl_s)
         catalog = _SingleServiceCatalog(mirror.instances, mirror.version)
         answer = AnswerBuilder(settings, catalog, lambda _: ()).answer(
-            parsed, owner, kind, rotation
+            parsed, owner, kind, page_seed
         )
         answer.service = None  # a local service may have the same name
         return answer

@@ -276,7 +276,7 @@ class RemoteCache:
         """
         name = quote(mirror.name.service, safe="")
         if mirror.found is not None:
-            path = f"query/{name}/execute?limit={limits.REMOTE_INSTANCES_MAX}&"
+            path = f"query/{name}/execute?limit={limits.ANSWER_INSTANCES_MAX}&"
             try:
                 _, body = await self._get(mirror.remote, path, limits.REMOTE_TIMEOUT_S)
             except _RemoteStatusError as error:

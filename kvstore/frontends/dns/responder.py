@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from random import getrandbits
 from typing import Any, Final, NamedTuple
 
 from dns.rcode import Rcode
@@ -21,6 +22,7 @@ from kvstore.frontends.dns.dependencies import (
     PreparedQueryDependency,
 )
 from kvstore.frontends.dns.limits import (
+    RANDOM_BITS,
     TCP_BYTES_MAX,
     UNPARSED_MAX,
     WAITING_MAX,
@@ -102,7 +104,9 @@ class Responder:
         positive ones."""
         self._forms = QueryForms()
         self._sets_tc = settings.sets_tc
-        self._rotation = 0
+        self._page_seed = getrandbits(RANDOM_BITS)
+        """Selects the page of the next answer that has several. It is drawn in advance, so that a
+        cache miss builds the page that was missing."""
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
         self._mirrors: RemoteCache | None = None
@@ -162,6 +166,8 @@ class Responder:
             if not isinstance(found, _Answered):
                 return found
             question, form, encoded = found
+        if encoded.pages > 1:
+            self._page_seed = getrandbits(RANDOM_BITS)
         if encoded.services:
             self.ttl_tracker.record(encoded)
         counts.types[form.kind] += 1
@@ -177,11 +183,17 @@ class Responder:
     def _cached(self, question: bytes) -> EncodedAnswer | None:
         """Returns the cached answer to a lowercase question, if it is still valid."""
         entry = self._cache.get(question) or self._negative_cache.get(question)
+        if entry is not None and entry.encoded.pages > 1:
+            entry = self._cache.get(self._page_key(question, entry.encoded))
         if entry is not None and (
             entry.revision == _ALWAYS or entry.revision == self._revision(entry.basis)
         ):
             return entry.encoded
         return None
+
+    def _page_key(self, question: bytes, encoded: EncodedAnswer) -> bytes:
+        """Returns the cache key of the selected page, given any page of the answer."""
+        return b"%b/%d" % (question, self._page_seed % encoded.pages)
 
     def _revision(self, basis: Dependency) -> Revision:
         if isinstance(basis, ServiceName):
@@ -251,7 +263,6 @@ class Responder:
         parsed = None if self._permitted.closed else self._read(name)
         if parsed is None or of_class not in (RdataClass.IN, RdataClass.ANY):
             return self._error_response(query, Rcode.REFUSED)
-        self._rotation += 1
         answer = self._resolve(parsed, name, kind, client, may_wait=may_wait)
         if answer is None:
             return self._error_response(query, Rcode.SERVFAIL)
@@ -267,7 +278,10 @@ class Responder:
             if not answer.groups:
                 cache, other = other, cache
             other.drop(question)
-            cache.put(question, CacheEntry(encoded, answer.basis, revision))
+            entry = CacheEntry(encoded, answer.basis, revision)
+            cache.put(question, entry)
+            if encoded.pages > 1:
+                self._cache.put(self._page_key(question, encoded), entry)
         return encoded
 
     def _resolve(
@@ -326,19 +340,19 @@ class Responder:
     ) -> DnsAnswer | RemoteService | None:
         """Returns a local or remote answer, the remote cache entry to wait for, or None if no data
         is available."""
-        remote, rotation = self._remote, self._rotation
+        remote, page_seed = self._remote, self._page_seed
         service = parsed.service
         if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
-            return remote.answer(parsed, name, kind, rotation)
+            return remote.answer(parsed, name, kind, page_seed)
         if remote is None or service is None or not self._permitted.may_read(service):
-            return self._answers.answer(parsed, name, kind, rotation)
+            return self._answers.answer(parsed, name, kind, page_seed)
         if parsed.datacenter:
-            return remote.answer(parsed, name, kind, rotation)
-        local = self._answers.answer(parsed, name, kind, rotation)
+            return remote.answer(parsed, name, kind, page_seed)
+        local = self._answers.answer(parsed, name, kind, page_seed)
         if local.rcode is not Rcode.NXDOMAIN:
             return local
         remotes = remote.failover_targets(parsed, self._catalog.service(service))
-        return remote.fail_over(local, remotes, parsed, name, kind, rotation) if remotes else local
+        return remote.fail_over(local, remotes, parsed, name, kind, page_seed) if remotes else local
 
     def _error_response(self, query: Query, rcode: Rcode) -> bytes:
         self._counts.types[query.question[-4] << 8 | query.question[-3]] += 1

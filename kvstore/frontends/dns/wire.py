@@ -8,6 +8,9 @@ from the ID, the name and the content of EDNS options, a resolver's queries are 
 An answer is cached in wire format. The parts that vary by client are applied at send time: the ID,
 the case of the name (0x20) and the size limit. Compression pointers refer only to the question
 section, so records can be rotated and truncated at any boundary.
+
+Each group of records starts at a random position. A counter would fall into step with clients that
+query in a pattern, such as UDP and then TCP, and would restart whenever an answer is rebuilt.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from math import gcd, prod
+from random import getrandbits
 from typing import Final, NamedTuple
 
 import dns.exception
@@ -30,6 +33,7 @@ from kvstore.frontends.dns.answers import DnsAnswer
 from kvstore.frontends.dns.limits import (
     QUERY_BYTES_MAX,
     QUERY_FORMS_MAX,
+    RANDOM_BITS,
     UDP_BYTES_MAX,
     UDP_BYTES_PLAIN,
 )
@@ -248,11 +252,21 @@ class QueryForms:
 class _Additional:
     """The encoded additional records for one name."""
 
-    __slots__ = ("count", "data")
+    __slots__ = ("count", "data", "groups")
 
-    def __init__(self, chunks: list[bytes]) -> None:
+    def __init__(self, chunks: list[bytes], groups: Sequence[_Group] = ()) -> None:
+        """`groups` holds the same records as `chunks`, if they rotate."""
         self.data = b"".join(chunks)
         self.count = len(chunks)
+        self.groups = groups
+
+    def rotated(self) -> bytes:
+        """Returns the records, with a random start in each group."""
+        data = b""
+        for group in self.groups:
+            at = group.offsets[getrandbits(RANDOM_BITS) % group.count]
+            data += group.ring[at : at + group.size]
+        return data
 
 
 class _Group:
@@ -272,16 +286,17 @@ class _Group:
 
 
 class EncodedAnswer:
-    """An encoded answer shared by all clients with the same query. Its records rotate on each
-    use."""
+    """An encoded answer shared by all clients with the same query. Each response starts at a random
+    record."""
 
     __slots__ = (
         "_authority",
         "_extra_count",
         "_groups",
-        "_rotation",
+        "_rotates_additional",
         "_tail",
         "count",
+        "pages",
         "rcode",
         "services",
         "size",
@@ -294,6 +309,7 @@ class EncodedAnswer:
         own = (answer.service,) if answer.service is not None and answer.groups else ()
         self.services: tuple[ServiceName, ...] = (*own, *answer.alias_targets)
         """The local services whose instances are in the answer."""
+        self.pages = answer.pages
         self.ttl_s = 0
         self.count = 0
         """The number of records in the full answer section."""
@@ -305,6 +321,12 @@ class EncodedAnswer:
         by_name = {
             key: _Additional(_encode(each, names)) for key, each in answer.additional.items()
         }
+        self._rotates_additional = False
+        for key, groups in answer.alias_addresses.items():
+            encoded = [_encode(each, names) for each in groups]
+            chunks = [chunk for each in encoded for chunk in each]
+            by_name[key] = _Additional(chunks, [_Group(each, []) for each in encoded])
+            self._rotates_additional |= len(chunks) > len(groups)
         used: dict[_Additional | None, None] = {}
         for records in answer.groups:
             additional = [by_name.get(_target(each)) for each in records] if by_name else []
@@ -314,14 +336,13 @@ class EncodedAnswer:
             self.count += group.count
             self.size += group.size
             used.update(dict.fromkeys(additional))
-        # In a complete response, the authority and additional sections never rotate.
+        # The authority and additional sections of a complete response, unless they rotate.
         self._tail = b"".join(self._authority)
         self._extra_count = 0
         if used:
             self._tail += b"".join([each.data for each in used if each is not None])
             self._extra_count = sum([each.count for each in used if each is not None])
         self.size += len(self._tail)
-        self._rotation = 0
 
     def response(
         self, message: bytes, question: bytes, form: QueryForm, limit: int, set_tc: bool
@@ -331,21 +352,19 @@ class EncodedAnswer:
         If answer records are omitted, TC is set. With `set_tc` false it is not: the client uses the
         partial answer and gets other records next time.
         """
-        rotation = self._rotation
-        self._rotation = rotation + 1
         space = limit - _HEAD_BYTES - len(question) - len(form.opt)
-        if self.size > space:
-            return self._shortened(message, question, form, space, set_tc)
+        if self.size > space or self._rotates_additional:
+            return self._assembled(message, question, form, space, set_tc)
         records = question
         for group in self._groups:
-            at = group.offsets[rotation % group.count]
+            at = group.offsets[getrandbits(RANDOM_BITS) % group.count]
             records += group.ring[at : at + group.size]
         extra_count = self._extra_count + form.opt_count
         flags = form.flags | self.rcode
         head = _pack_head(message, flags, 1, self.count, len(self._authority), extra_count)
         return b"".join((head, records, self._tail, form.opt))
 
-    def _shortened(
+    def _assembled(
         self, message: bytes, question: bytes, form: QueryForm, space: int, set_tc: bool
     ) -> bytes:
         """Includes as many records as fit in `space`. Only the omission of an answer record sets
@@ -354,13 +373,12 @@ class EncodedAnswer:
         TC is always set if no answer record fits, because an empty answer would mean that there is
         no data.
         """
-        rotation = self._rotation - 1
         flags = form.flags | self.rcode
         chunks = [b"", question]
         candidates: list[_Additional | None] = []
         answers = authority = 0
         for group in self._groups:
-            first = rotation % group.count
+            first = getrandbits(RANDOM_BITS) % group.count
             last, at = first + group.count, group.offsets[first]
             if group.size > space:
                 last = bisect_right(group.offsets, at + space, first) - 1
@@ -370,7 +388,6 @@ class EncodedAnswer:
             answers += last - first
             candidates += group.additional[first:last]
             if last - first < group.count:
-                self._rotation = rotation + self._step(last - first)
                 if set_tc or not answers:
                     flags |= _TC
                     candidates = []
@@ -388,23 +405,11 @@ class EncodedAnswer:
                 if space < 0:
                     break
                 included.add(extra)
-                chunks.append(extra.data)
+                chunks.append(extra.rotated() if extra.groups else extra.data)
                 extra_count += extra.count
         chunks[0] = _pack_head(message, flags, 1, answers, authority, extra_count)
         chunks.append(form.opt)
         return b"".join(chunks)
-
-    def _step(self, included: int) -> int:
-        """Returns the rotation step after a response with only `included` records of a group.
-
-        The next response starts at the truncation point, or slightly earlier if that is needed for
-        every record to come first equally often.
-        """
-        lengths = prod([group.count for group in self._groups])
-        step = max(included, 1)
-        while gcd(step, lengths) != 1:
-            step -= 1
-        return step
 
 
 def _target(record: Record) -> bytes:

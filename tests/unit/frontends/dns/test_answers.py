@@ -381,7 +381,7 @@ def test_host_names_rotate_and_addresses_take_precedence() -> None:
     there = FakeCatalog(instance("a", "a.example"), instance("b", "b.example"))
     desk = ResponderHarness(there)
     name = "payment.default.svc.kv.local"
-    seen = {str(desk.query(name).answer[0][0]) for _ in range(4)}
+    seen = {str(desk.query(name).answer[0][0]) for _ in range(40)}
     assert seen == {"a.example.", "b.example."}
     there.put(instance("c", "10.0.0.1"))
     assert desk.text(f"{name} A").endswith("IN A 10.0.0.1")

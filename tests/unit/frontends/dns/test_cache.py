@@ -63,15 +63,16 @@ def messages(rng: random.Random) -> Iterator[bytes]:
 
 
 def respond(harness: ResponderHarness, message: bytes, *, cached: bool = True) -> bytes:
-    """Returns the response in its first rotation and without the SOA's serial, which is the
-    revision at which the answer was built."""
+    """Returns the response without the SOA's serial, which is the revision at which the answer
+    was built. The next response after an uncached one has the same order of records."""
     responder = harness.responder
     if not cached:
         responder._cache, responder._negative_cache = ResponseCache(), ResponseCache()
         responder._forms = QueryForms()
-    for entry in responder._cache._entries.values():
-        entry.encoded._rotation = 0
+    state = random.getstate()
     before, _, after = (harness.send(message) or b"").partition(SOA_MAILBOX)
+    if not cached:
+        random.setstate(state)
     return before + after[4:]
 
 
@@ -106,7 +107,7 @@ def test_damaged_query_is_never_mistaken_for_a_cached_one() -> None:
             damaged += [message[:at] + bytes((byte,)) + message[at + 1 :] for byte in (0, 1, 0x88)]
         for each in damaged:
             cached.send(message)
-            assert respond(cached, each) == respond(uncached, each, cached=False), each
+            assert respond(uncached, each, cached=False) == respond(cached, each), each
 
 
 def test_remembered_query_forms_are_limited() -> None:

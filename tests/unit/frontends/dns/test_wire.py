@@ -1,9 +1,8 @@
-"""Tests query parsing and the encoding, rotation and truncation of responses."""
+"""Tests query parsing and the encoding and truncation of responses."""
 
 from __future__ import annotations
 
 import struct
-from collections import Counter
 
 import dns.flags
 import dns.message
@@ -24,7 +23,6 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
-from kvstore.model.instances import Status
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
 NAME = "payment.default.svc.kv.local"
@@ -184,14 +182,6 @@ def test_name_case_is_preserved() -> None:
 # ---- responses --------------------------------------------------------------------------------
 
 
-def test_records_rotate_evenly() -> None:
-    desk = ResponderHarness(many(5))
-    first = Counter(desk.query(NAME).answer[0][0].address for _ in range(50))
-    assert set(first.values()) == {10}
-    first = Counter(desk.query(NAME, udp=True, use_edns=0).answer[0][0].address for _ in range(50))
-    assert set(first.values()) == {10}
-
-
 @pytest.mark.parametrize(
     ("edns", "limit"),
     [(None, 512), (0, 512), (100, 512), (900, 900), (1232, 1232), (4096, 4096), (65_535, 4096)],
@@ -226,21 +216,17 @@ def test_a_balancer_with_40_servers_finds_all_of_them_over_udp(name: str) -> Non
     assert (len(response.answer[0]), len(response.additional)) == (40, 40)
 
 
-@pytest.mark.parametrize(("payload", "asks"), [(512, 8), (1232, 3)])
-def test_without_tc_all_records_appear_within_a_few_queries(payload: int, asks: int) -> None:
+@pytest.mark.parametrize(("payload", "records_min"), [(512, 5), (1232, 13)])
+def test_without_tc_all_records_appear_in_partial_responses(payload: int, records_min: int) -> None:
     desk = ResponderHarness(many(40), sets_tc=False)
-    seen: Counter[str] = Counter()
-    first: Counter[str] = Counter()
-    for turn in range(40 * asks):
+    seen: set[str] = set()
+    for _ in range(200):  # misses a record with a probability below 1e-9
         response = desk.query(f"_http._tcp.{NAME}", "SRV", udp=True, use_edns=0, payload=payload)
         assert not response.flags & dns.flags.TC
-        targets = [str(each.target) for each in response.answer[0]]
-        assert len(targets) >= 40 // asks
-        first[targets[0]] += 1
-        seen.update(targets)
-        assert turn != asks or len(seen) == 40
-    assert set(first.values()) == {asks}, "every record must come first equally often"
-    assert desk.counts.truncated == 40 * asks
+        assert len(response.answer[0]) >= records_min
+        seen.update(str(each.target) for each in response.answer[0])
+    assert len(seen) == 40
+    assert desk.counts.truncated == 200
 
 
 def test_tc_is_always_set_if_no_record_fits() -> None:
@@ -268,18 +254,9 @@ def test_500_instances_fit_into_one_answer_over_tcp() -> None:
     assert len(response.additional) == 500
 
 
-def test_services_over_1000_instances_return_rotating_subsets() -> None:
-    there = many(1500)
-    desk = ResponderHarness(there)
-    seen: set[str] = set()
-    for _ in range(3):
-        # invalidates the cached answer
-        there.put(instance("more", "10.1.1.1", reported=Status.STARTING))
-        there.put(instance("more", "10.1.1.1", reported=Status.DOWN))
-        visible = {each.address for each in desk.query(NAME).answer[0]}
-        assert len(visible) == 1000
-        seen |= visible
-    assert len(seen) == 1500
+def test_services_over_1000_instances_are_divided_into_equal_pages() -> None:
+    desk = ResponderHarness(many(2100))
+    assert len(desk.query(NAME).answer[0]) == 700
 
 
 @given(
