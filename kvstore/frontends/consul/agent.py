@@ -297,6 +297,7 @@ class AgentReads:
             if row["ContentHash"] != client_hash or loop.time() >= deadline or change_index.closed:
                 return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
             await change_index.wait(topic, index, deadline - loop.time())
+            await req.authenticate(self._context.authenticator)
 
     async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)

@@ -139,8 +139,9 @@ class Router(HttpApi):
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         req = ConsulRequest(request, name, self._context.authenticator.require_user)
         self._check(req)
-        if started_write(request) is None:  # otherwise the fast path has authenticated the client
-            req.permissions = await self._context.authenticator.authenticate(request, req.token)
+        # The fast path authenticates a write that it starts. As in Consul, the status is public.
+        if started_write(request) is None and not path.startswith("status/"):
+            await req.authenticate(self._context.authenticator)
         try:
             result = await (started_write(request) or handler(req))
         except WrongDatacenterError as redirect:

@@ -80,7 +80,9 @@ class EventEndpoints:
             left_s = deadline - loop.time()
             if result.index != req.index or left_s <= 0:
                 return result
-            if not await self._changes.wait_for_change(revision, _ALL_EVENTS, left_s):
+            changed = await self._changes.wait_for_change(revision, _ALL_EVENTS, left_s)
+            await req.authenticate(self._callers)
+            if not changed:
                 return result
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:

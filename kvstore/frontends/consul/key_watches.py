@@ -96,6 +96,8 @@ class KeyWatches:
         If nothing changed, the response has the client's index.
         """
         changed = not req.index or await self.wait_for_change(req.index, ranges, req.wait_s)
+        if req.index:
+            await req.authenticate(self._callers)
         revision, result = await self.shared_result(req, ranges, build)
         if result.index is not None and result.index > req.index:
             return result
@@ -119,14 +121,21 @@ class KeyWatches:
             for name, value in req.request.query.items()
             if name not in _NON_CACHE_KEY_PARAMS
         }
-        cache_key = (scope.changed, req.request.path, tuple(sorted(query.items())))
+        auth = self._node.users.state
+        cache_key = (auth, scope.changed, req.request.path, tuple(sorted(query.items())))
         task = scope.responses.get(cache_key)
         if task is None:
             task = scope.responses[cache_key] = asyncio.create_task(build())
             asyncio.get_running_loop().call_later(
                 limits.SHARED_RESPONSE_TTL_S, scope.responses.pop, cache_key
             )
-        return await asyncio.shield(task)
+        # The task has the permissions of its first request, which a change to users may take away.
+        try:
+            result = await asyncio.shield(task)
+        except EtcdError:
+            if auth is self._node.users.state:
+                raise
+        return result if auth is self._node.users.state else await build()
 
     def wait_for_change(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
         """Waits for a change after `revision`. The result is False on timeout."""

@@ -209,7 +209,7 @@ class ServiceReader:
             with req.blocking() as seconds:
                 await change_index.wait(topic, req.index, seconds)
             await self.view.settle()
-            req.permissions = self._context.authenticator.permissions()
+            await req.authenticate(self._context.authenticator)
         return change_index.index(topic)
 
     async def blocking_query(

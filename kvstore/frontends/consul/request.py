@@ -16,6 +16,7 @@ from kvstore.base import fast_json
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.frontends.consul import limits
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
@@ -76,6 +77,11 @@ class ConsulRequest:
         name = transport.get_extra_info("peername") if transport is not None else None
         address = address_of(str(name[0])) if isinstance(name, tuple) else None
         return "" if address is None or address.is_loopback else str(address)
+
+    async def authenticate(self, authenticator: HttpAuthenticator) -> None:
+        """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
+        during which the token may have expired."""
+        self.permissions = await authenticator.authenticate(self.request, self.token)
 
     # ---- parameters ------------------------------------------------------------------------
 

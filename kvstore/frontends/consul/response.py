@@ -11,10 +11,11 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from kvstore.errors import INVALID_AUTH_TOKEN, USER_EMPTY, Code, EtcdError
+from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.frontends.consul import limits
 from kvstore.frontends.consul.request import ConsulRequest
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
+from kvstore.frontends.http.authentication import TOKEN_ERRORS
 from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.http.headers import accepts_gzip
 from kvstore.registry.service import RegistryService
@@ -161,7 +162,7 @@ def error_response(api_error: ApiError) -> web.Response:
 
 def to_api_error(error: EtcdError) -> ApiError:
     """Translates a store error into a Consul API error."""
-    if error == INVALID_AUTH_TOKEN:
+    if error in TOKEN_ERRORS:
         return ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
     if error.message.endswith(USER_EMPTY.message):
         return ApiError(HTTPStatus.FORBIDDEN, DENIED)

@@ -10,11 +10,12 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, Code, EtcdError
+from kvstore.errors import AUTH_FAILED, Code, EtcdError
 from kvstore.frontends.eureka import limits
 from kvstore.frontends.eureka.formats import JSON, OutputFormat
 from kvstore.frontends.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
+from kvstore.frontends.http.authentication import TOKEN_ERRORS
 
 __all__ = (
     "NO_CONTENT",
@@ -64,7 +65,7 @@ def to_api_error(error: EtcdError) -> ApiError:
 
     A 503 makes the client retry, on this member or another.
     """
-    if error in (AUTH_FAILED, INVALID_AUTH_TOKEN):
+    if error in (AUTH_FAILED, *TOKEN_ERRORS):
         return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
     status = _STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE)
     headers = _AUTH_CHALLENGE if status is HTTPStatus.UNAUTHORIZED else NO_HEADERS

@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, EtcdError, detach
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import signed_tokens
-from kvstore.security.tokens import SECRET_PREFIX, TokenRecord, Tokens, digest_of, index_of
+from kvstore.security.tokens import (
+    SECRET_PREFIX,
+    TokenRecord,
+    Tokens,
+    digest_of,
+    index_of,
+    new_letters,
+)
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 
@@ -153,6 +160,19 @@ class Authenticator:
             return
         if (permissions := self.auth.permissions(principal)) is not None:
             permissions.require_authenticated()
+
+    def local_token(self, token: str) -> str:
+        """Exchanges the result of a password login for a token that never leaves this member.
+
+        Unlike a JWT, it stays valid when other users change, so that a change does not make all
+        clients verify their passwords again.
+        """
+        if self.signed is None:
+            return token
+        claims, letters = self.signed.read(token), new_letters()
+        holder = Principal(AuthMethod.LOGIN, claims.user, claims.revision)
+        self._tokens.add(claims.user, digest_of(letters), 0, holder)
+        return f"{letters}.0"
 
     def _from_certificate(self, source: CredentialSource) -> Principal | None:
         # A gateway's certificate identifies the gateway, not its clients.

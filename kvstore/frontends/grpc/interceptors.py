@@ -164,7 +164,7 @@ class Interceptors:
 
     def require_user(self, principal: Principal | None) -> None:
         """Raises if the caller is unauthenticated or its credentials are no longer valid."""
-        if (permissions := self._node.users.permissions(principal)) is not None:
+        if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
             permissions.require_authenticated()
 
     async def require_admin(self, principal: Principal | None) -> None:
@@ -180,7 +180,7 @@ class Interceptors:
             except EtcdError:
                 if self.authenticator.auth.enabled:
                     raise
-        if (permissions := self._node.users.permissions(principal)) is not None:
+        if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
             permissions.require_admin()
 
     def stream(

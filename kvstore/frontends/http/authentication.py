@@ -19,7 +19,7 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, EtcdError, detach
+from kvstore.errors import AUTH_FAILED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, EtcdError, detach
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
@@ -30,9 +30,13 @@ from kvstore.security.settings import certificate_user
 from kvstore.store.node.users import AuthState, Principal, UserPermissions
 
 __all__ = (
+    "TOKEN_ERRORS",
     "HttpAuthenticator",
     "LoginCache",
 )
+
+TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
+"""The errors after which a client needs a new token."""
 
 
 class HttpAuthenticator:
@@ -40,6 +44,7 @@ class HttpAuthenticator:
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
+        self.local_token = authenticator.local_token
 
     @property
     def enabled(self) -> bool:
@@ -58,8 +63,9 @@ class HttpAuthenticator:
     async def authenticate(self, request: web.Request, token: str = "") -> UserPermissions | None:
         """Authenticates the client and sets it as the principal of the current task.
 
-        Returns its permissions, like `permissions`. Raises INVALID_AUTH_TOKEN for an invalid token,
-        or UNAVAILABLE if this member cannot verify it.
+        Returns its permissions, like `permissions`. Raises one of `TOKEN_ERRORS` for an invalid
+        token, or UNAVAILABLE if this member cannot verify it. Call it again after a long wait,
+        during which the token may have expired.
         """
         caller = self.caller(request, token)
         if (exchange := exchange_of(request)) is not None:
@@ -93,14 +99,15 @@ class HttpAuthenticator:
 
     def require_user(self) -> None:
         """Raises if authentication is enabled and the client is not authenticated."""
-        if (permissions := self.permissions()) is not None:
+        permissions = self._authenticator.users.permissions(PRINCIPAL.get(), for_keys=False)
+        if permissions is not None:
             permissions.require_authenticated()
 
     def permissions(self) -> UserPermissions | None:
         """Returns the client's current permissions, or None if it is unrestricted.
 
         Permissions can change while a request waits, so call this just before building the
-        response.
+        response. Raises EtcdError if the credential is no longer valid.
         """
         return self._authenticator.users.permissions(PRINCIPAL.get())
 
@@ -181,6 +188,7 @@ class LoginCache:
         if await self._try_token(request, password):
             return password  # the password is a long-lived token
         token = await self.log_in(name, password, self._authenticator.caller(request))
+        token = self._authenticator.local_token(token)
         await self._authenticator.authenticate(request, token)
         return token
 
@@ -196,7 +204,7 @@ class LoginCache:
         try:
             await self._authenticator.authenticate(request, token)
         except EtcdError as error:
-            if error != INVALID_AUTH_TOKEN:
+            if error not in TOKEN_ERRORS:
                 raise
             detach(error)
             return False

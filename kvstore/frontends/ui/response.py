@@ -13,7 +13,6 @@ from aiohttp import web
 from kvstore.errors import (
     AUTH_FAILED,
     FUTURE_REVISION,
-    INVALID_AUTH_TOKEN,
     NO_SPACE,
     TOO_MANY_REQUESTS,
     USER_EMPTY,
@@ -21,6 +20,7 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
+from kvstore.frontends.http.authentication import TOKEN_ERRORS
 from kvstore.frontends.http.time_slicing import time_sliced
 
 __all__ = (
@@ -118,7 +118,7 @@ def to_api_error(error: EtcdError) -> UiApiError:
     status, code, do = _KINDS.get(
         error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _RETRY)
     )
-    if error in (AUTH_FAILED, INVALID_AUTH_TOKEN, USER_EMPTY):
+    if error in (AUTH_FAILED, USER_EMPTY, *TOKEN_ERRORS):
         status, code, do = _KINDS[Code.UNAUTHENTICATED]
     elif error == FUTURE_REVISION:
         status, code, do = (

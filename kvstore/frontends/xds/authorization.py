@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, Code, EtcdError
+from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.frontends.grpc.call import StreamWriter, report_denial
 from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.resources import BuildResult, ResourceType
@@ -56,14 +56,14 @@ class ClientAccess:
     def reauthorize(self) -> bool:
         """Reloads the permissions after a change to users or roles. Returns whether they changed.
 
-        Raises EtcdError if the user no longer exists. The client then keeps its configuration but
-        receives no updates.
+        Raises EtcdError if the user or its token no longer exists. The client then keeps its
+        configuration but receives no updates.
         """
         auth = self._users.state
         before = self._permissions
         self._permissions = auth.watch_permissions(self.user) if auth.enabled else None
-        if auth.enabled and (self.user is None or self.user.user not in auth.users):
-            raise USER_EMPTY if self.user is None else PERMISSION_DENIED
+        if self._permissions is not None and (self.user is None or not self._permissions.valid):
+            raise self._permissions.error
         self._cache.clear()
         self.unrestricted = self._permissions is None
         return self._permissions is not before

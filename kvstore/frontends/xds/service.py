@@ -111,6 +111,7 @@ class DiscoveryService(Collector):
         # The user or a permission may be new, and a denial would close the stream.
         await authenticator.users.is_outdated(authenticator.auth)
         discovery = await self.discovery()
+        authenticator.users.permissions(principal)  # raises if the credential is no longer valid
         return discovery.connect(principal, writer, sotw=sotw)
 
     def _reauthorize(self) -> None:

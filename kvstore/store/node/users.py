@@ -161,10 +161,20 @@ class Users:
         result = await self._node.submit(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
 
-    def permissions(self, principal: Principal | None) -> UserPermissions | None:
-        """Returns the client's permissions in the local state, or None if it is unrestricted."""
+    def permissions(
+        self, principal: Principal | None, *, for_keys: bool = True
+    ) -> UserPermissions | None:
+        """Returns the client's permissions in the local state, or None if it is unrestricted.
+
+        Raises EtcdError if the credential is no longer valid, because a list that is filtered by
+        its permissions would be empty. As in etcd, requests that are not `for_keys` accept an
+        outdated JWT and an unknown user.
+        """
         auth = self.state
-        return auth.permissions(principal) if auth.enabled else None
+        permissions = auth.permissions(principal) if auth.enabled else None
+        if for_keys and permissions is not None and not permissions.valid:
+            raise permissions.error
+        return permissions
 
     def permit_range(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to read a range."""

@@ -66,14 +66,13 @@ class MeshStatus:
         gateways = self._gateways()
         needs_acks = gateways and any(it.name.kind in _WITH_LISTENERS for it in by_key.values())
         acks = await self._acks.collect() if needs_acks else GatewayAcks({})
-        auth = self._users.state
         context = StatusContext(
             snapshot.policies,
             {key: each.revision for key, each in stored.items()},
             {*self._catalog.services, *self._catalog.vacant.names},
             gateways,
             acks,
-            partial(may_read, auth.permissions(user) if auth.enabled else None),
+            partial(may_read, self._users.permissions(user)),
             len(self._users.readable(user, stored)) == len(stored),
         )
         await self._threads.run(partial(self._fill, by_key, context))

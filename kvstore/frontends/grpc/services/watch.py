@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError, detach
+from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, EtcdError, detach
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, carries_token
 from kvstore.frontends.grpc.call import MethodTable, StreamWriter, report_denial
@@ -146,7 +146,10 @@ class _WatchSession:
             except (LoginNotAppliedError, EtcdError):
                 self._principal = None
         permissions = self._authenticator.auth.watch_permissions(self._principal)
-        if permissions is not None and permissions is not self._permissions:
+        if permissions is not None and permissions.error == INVALID_AUTH_TOKEN:
+            # Unlike a canceled watch, a closed stream is resumed by a client that has a new token.
+            self._writer.finish(INVALID_AUTH_TOKEN)
+        elif permissions is not None and permissions is not self._permissions:
             self._permissions = permissions
             error = USER_EMPTY if self._principal is None else PERMISSION_DENIED
 

@@ -15,13 +15,22 @@ from typing import Final
 
 from kvstore.errors import (
     AUTH_OLD_REVISION,
+    INVALID_AUTH_TOKEN,
     PERMISSION_DENIED,
     USER_EMPTY,
     USER_NOT_FOUND,
     EtcdError,
 )
 
-__all__ = ("ANONYMOUS", "NAMELESS", "UNKNOWN", "UNSIGNED", "KeyRanges", "UserPermissions")
+__all__ = (
+    "ANONYMOUS",
+    "NAMELESS",
+    "REVOKED",
+    "UNKNOWN",
+    "UNSIGNED",
+    "KeyRanges",
+    "UserPermissions",
+)
 
 OPEN: Final = b"\x00"
 """The range end of an open-ended range."""
@@ -86,7 +95,7 @@ _NOTHING: Final = KeyRanges()
 class UserPermissions:
     """The permissions of a non-administrator. Administrators are represented by None."""
 
-    __slots__ = ("_admin_error", "authenticated", "error", "readable", "writable")
+    __slots__ = ("_admin_error", "authenticated", "error", "readable", "valid", "writable")
 
     def __init__(
         self,
@@ -96,6 +105,7 @@ class UserPermissions:
         error: EtcdError = PERMISSION_DENIED,
         admin_error: EtcdError | None = PERMISSION_DENIED,
         authenticated: bool = True,
+        valid: bool = True,
     ) -> None:
         """Creates a permission set.
 
@@ -111,6 +121,8 @@ class UserPermissions:
         self._admin_error = admin_error
         self.authenticated = authenticated
         """False for an anonymous request."""
+        self.valid = valid
+        """False if the credential is outdated or revoked, or its user does not exist."""
 
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""
@@ -135,13 +147,15 @@ class UserPermissions:
     def outdated(self, *, admin: bool) -> UserPermissions:
         """Returns the permissions for a credential from an older auth revision: no key access."""
         admin_error = None if admin else self._admin_error
-        return UserPermissions(error=AUTH_OLD_REVISION, admin_error=admin_error)
+        return UserPermissions(error=AUTH_OLD_REVISION, admin_error=admin_error, valid=False)
 
 
 ANONYMOUS: Final = UserPermissions(error=USER_EMPTY, admin_error=USER_EMPTY, authenticated=False)
-UNSIGNED: Final = UserPermissions(error=USER_EMPTY, admin_error=USER_EMPTY)
+UNSIGNED: Final = UserPermissions(error=USER_EMPTY, admin_error=USER_EMPTY, valid=False)
 """The permissions of a token with auth revision 0."""
-NAMELESS: Final = UserPermissions(admin_error=USER_EMPTY)
+NAMELESS: Final = UserPermissions(admin_error=USER_EMPTY, valid=False)
 """The permissions of a certificate or token without a user name."""
-UNKNOWN: Final = UserPermissions(admin_error=USER_NOT_FOUND)
+UNKNOWN: Final = UserPermissions(admin_error=USER_NOT_FOUND, valid=False)
 """The permissions of an unknown or deleted user."""
+REVOKED: Final = UserPermissions(error=INVALID_AUTH_TOKEN, valid=False)
+"""The permissions of a watch whose long-lived token has been revoked."""

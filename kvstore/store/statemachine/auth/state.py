@@ -10,6 +10,7 @@ from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
 from kvstore.store.statemachine.auth.permissions import (
     ANONYMOUS,
     NAMELESS,
+    REVOKED,
     UNKNOWN,
     UNSIGNED,
     KeyRanges,
@@ -83,7 +84,7 @@ _FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens")
 class AuthState:
     """All users, roles and tokens. The mappings are never modified in place."""
 
-    __slots__ = (*_FIELDS, "_by_principal", "_by_user", "_tokens_by_digest")
+    __slots__ = (*_FIELDS, "_by_principal", "_by_user", "_token_holders", "_tokens_by_digest")
 
     def __init__(
         self,
@@ -106,6 +107,7 @@ class AuthState:
         self.tokens = tokens
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
+        self._token_holders: set[tuple[str, int]] | None = None
         self._tokens_by_digest: dict[bytes, Token] | None = None
 
     def changed(self, **fields: Any) -> AuthState:
@@ -145,13 +147,16 @@ class AuthState:
     def watch_permissions(self, principal: Principal | None) -> UserPermissions | None:
         """Returns the permissions for an established watch, whose credential was already verified.
 
-        Only the user's current permissions apply. A later user with the same name grants none.
+        Only the user's current permissions apply. A later user with the same name grants none, and
+        neither does a revoked long-lived token.
         """
         if principal is None or principal.method is AuthMethod.MEMBER:
             return self.permissions(principal)
         user = self.users.get(principal.user)
         if user is None:
             return UNKNOWN
+        if principal.method is AuthMethod.TOKEN and self._is_revoked(principal):
+            return REVOKED
         by_revision = principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
         return (
             UNKNOWN
@@ -181,11 +186,7 @@ class AuthState:
                 if user is None or principal.at < max(user.since, self.since):
                     return INVALID_AUTH_TOKEN
             case AuthMethod.TOKEN:
-                tokens = self.tokens.values()
-                if all(
-                    (each.user, each.fingerprint) != (principal.user, principal.at)
-                    for each in tokens
-                ):
+                if self._is_revoked(principal):
                     return INVALID_AUTH_TOKEN
             case AuthMethod.SIGNED if not principal.at:
                 return UNSIGNED
@@ -195,6 +196,12 @@ class AuthState:
         if principal.method is AuthMethod.SIGNED and principal.at < self.revision:
             return (permissions or UNKNOWN).outdated(admin=permissions is None)
         return permissions
+
+    def _is_revoked(self, principal: Principal) -> bool:
+        """Returns whether a principal's long-lived token no longer exists."""
+        if self._token_holders is None:
+            self._token_holders = {(each.user, each.fingerprint) for each in self.tokens.values()}
+        return (principal.user, principal.at) not in self._token_holders
 
     def _user_permissions(self, name: str) -> UserPermissions | None:
         """Returns a user's permissions."""
