@@ -24,6 +24,7 @@ from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError
 from kvstore.client.tls import Pem
+from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 
 __all__ = ("DISCOVERY", "Members", "system_ca_bundle")
 
@@ -71,6 +72,13 @@ class Members:
         """Whether the agent authenticates with a token."""
         login = self._connection.login
         return bool(login.user or login.metadata)
+
+    def may_renew_after(self, error_text: str) -> bool:
+        """Returns whether a new login would resolve the error that closed Envoy's stream."""
+        is_stale = any(
+            each.message in error_text for each in (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
+        )
+        return is_stale and self.has_login and bool(self._connection.login.user)
 
     async def renew_token(self) -> None:
         """Passes the agent's token to Envoy, logging in again if Envoy already has that one. Raises

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -20,12 +21,13 @@ from kvstore.agent.envoy.access_log import STDOUT, AccessLog, resolve_log_path
 from kvstore.agent.envoy.addresses import ReservedAddresses
 from kvstore.agent.envoy.admin import Admin, AdminError, Requests
 from kvstore.agent.envoy.members import Members
-from kvstore.agent.envoy.process import Envoy
+from kvstore.agent.envoy.process import Envoy, StreamFailure
 from kvstore.agent.envoy.reporting import run_reporter
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.identity import Identity, IdentityDeniedError
 from kvstore.agent.jwks.cache import JwksCache
 from kvstore.client.aio import AsyncClient
+from kvstore.client.errors import KvError
 from kvstore.mesh.common_types import TLS_MODE
 
 __all__ = ("UpdateRegistration", "ProxiedInstance", "BootstrapBuilder", "failed")
@@ -150,6 +152,11 @@ class ProxiedInstance(ABC):
                 return
             if envoy.exit_count >= limits.STARTUP_EXITS_MAX:
                 raise failed("envoy keeps exiting at startup; see its output above")
+            if self.members.may_renew_after(envoy.log.stream_failure.text):
+                # With JWTs, any change to users since the login has outdated the token.
+                envoy.log.stream_failure = StreamFailure()
+                with suppress(KvError):  # Envoy is rejected again, which repeats the attempt
+                    await self.members.renew_token()
             if clock() > warn_at:
                 stream_error = envoy.log.stream_failure
                 if stream_error.is_final:
