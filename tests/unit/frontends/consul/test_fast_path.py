@@ -56,7 +56,7 @@ async def test_responses_equal_those_of_aiohttp_under_random_changes(tmp_path: P
         for step in range(12):
             if step == 3:
                 await users.enable()
-                root = api("", **{"X-Consul-Token": await users.token("root")})
+                root = api("", **{"X-Consul-Token": await users.long_lived_token("root")})
                 clients += [root, api("", Authorization=f"Bearer {await users.token('al')}")]
             elif step == 7:
                 await users("UserRevokeRole", name="al", role="al")
@@ -95,7 +95,7 @@ async def test_registrations_get_the_responses_of_aiohttp(tmp_path: Path) -> Non
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/default/pay/")
         await users.enable()
-        root = api("", **{"X-Consul-Token": await users.token("root")})
+        root = api("", **{"X-Consul-Token": await users.long_lived_token("root")})
         al = api("", **{"X-Consul-Token": await users.token("al")})
         assert await statuses(api, path, service("pay", 1)) == [403]
         assert await statuses(root, path, service("web", 2), service("web", 3)) == [200, 200]
