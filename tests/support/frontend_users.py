@@ -6,6 +6,7 @@ from typing import Any
 
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import auth_pb2, rpc_pb2, tokens_pb2
+from tests.support import token_kinds
 from tests.support.frontends import Frontends
 
 __all__ = ("Users",)
@@ -43,9 +44,17 @@ class Users:
         """Creates the root user and enables authentication."""
         await self.add("root")
         await self("AuthEnable")
-        self._root = await self.token("root")
+        self._root = await self.log_in("root")
 
-    async def token(self, user: str) -> str:
+    async def token(self, user: str, kind: str = token_kinds.KIND) -> str:
+        """Returns a token of the kind under test."""
+        if kind != "long-lived":
+            return await self.log_in(user)
+        request = token_kinds.create_request(user).SerializeToString()
+        response = await self._call(token_kinds.CREATE, request)
+        return str(tokens_pb2.CreateTokenResponse.FromString(response).secret)
+
+    async def log_in(self, user: str) -> str:
         token: str = (await self("Authenticate", name=user, password=user)).token
         return token
 

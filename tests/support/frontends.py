@@ -22,6 +22,7 @@ from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
 from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = ("HttpResponse", "Frontends", "http_frontends")
@@ -83,7 +84,9 @@ async def http_frontends(
         frontends = Frontends(cluster, session)
         try:
             for name, registry in cluster.registries.items():
-                api = build_api(registry.node, registry.service, logins)
+                api = build_api(
+                    registry.node, registry.service, token_kinds.logins(logins or LoginConfig())
+                )
                 context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
                 context = ServerContext(
                     registry.node,

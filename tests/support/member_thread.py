@@ -16,7 +16,7 @@ from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.mesh.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.mesh.proxies import Proxy
 from kvstore.model.names import ServiceName
-from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.unit.frontends.grpc.serving import LoopThread, transport
 from tests.unit.registry.cluster import payment, register, registry_cluster
 
@@ -66,7 +66,7 @@ def member_thread(directory: Path, **settings: Any) -> Iterator[MemberThread]:
     cluster = thread.run(context.__aenter__())
     try:
         registry = cluster.registries["a"]
-        api = thread.call(build_api, registry.node, registry.service, LoginConfig(bcrypt_cost=4))
+        api = thread.call(build_api, registry.node, registry.service, token_kinds.logins())
         limits = thread.call(QuotaService, registry.service, api)
         thread.call(limits.register)
         front = thread.call(transport, api.table)

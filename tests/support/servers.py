@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import token_kinds
 from tests.support.builds import environment
 from tests.support.time_limits import within_s
 
@@ -127,7 +128,7 @@ class Server:
         ]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [*self.argv, *flags, *self.extra],
+                [*self.argv, *flags, *token_kinds.flags(), *self.extra],
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 cwd=self.directory,

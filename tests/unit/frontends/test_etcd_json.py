@@ -28,7 +28,7 @@ from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import kv_pb2, rpc_pb2
-from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.local_node import LocalNode
 
@@ -188,7 +188,7 @@ class Service:
 async def service(**options: Any) -> AsyncIterator[Service]:
     node = LocalNode(max_request_bytes=100_000)
     node.start()
-    table = build_api(node, None, LoginConfig(bcrypt_cost=4)).table  # type: ignore[arg-type]
+    table = build_api(node, None, token_kinds.logins()).table  # type: ignore[arg-type]
     frontend = EtcdJsonApi(table, 100_000, options.get("origins", ("*",)))
     metrics = Metrics()
     checks = HealthChecks(node, metrics, timeout_s=1)  # type: ignore[arg-type]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from tests.support import token_kinds
 from tests.support.frontend_users import Users
 from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_loop
@@ -68,5 +69,8 @@ async def test_tokens(tmp_path: Path) -> None:
         waiting = asyncio.ensure_future(al.request("GET", path))
         await asyncio.wait((waiting,), timeout=0.05)
         await users("UserRevokeRole", name="al", role="al")
-        await root.register("pay", Port=81)
-        assert json_of(await waiting) == []
+        await with_token(api, await users.token("root")).register("pay", Port=81)
+        if token_kinds.KIND == "jwt":  # the change has outdated the token
+            assert (await waiting).status == 403
+        else:
+            assert json_of(await waiting) == []

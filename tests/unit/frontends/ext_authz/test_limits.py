@@ -18,7 +18,7 @@ from kvstore.mesh.quotas.ledger import Grant
 from kvstore.mesh.quotas.names import client_key
 from kvstore.mesh.quotas.records import DAY_MS, make_plan
 from kvstore.pb import authorization_pb2, rpc_pb2
-from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.unit.frontends.ext_authz.cluster import (
     ANONYMOUS,
     CHECK,
@@ -310,7 +310,7 @@ async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> Non
 
 @on_loop
 async def test_any_authenticated_user_may_call_check(tmp_path: Path) -> None:
-    async with quota_cluster(tmp_path, logins=LoginConfig(bcrypt_cost=4)) as cluster:
+    async with quota_cluster(tmp_path, logins=token_kinds.logins()) as cluster:
         key = await cluster.key("alice", per_day=10)
         calls = InProcessCalls(cluster.apis["a"].table)
 

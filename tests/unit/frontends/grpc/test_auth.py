@@ -23,6 +23,7 @@ from kvstore import client as clients
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.unit.frontends.grpc.client import (
     Client,
     create,
@@ -53,7 +54,8 @@ class Server(Served):
         def build() -> Any:
             self.node = LocalNode()
             self.node.start()
-            return build_api(self.node, None, LoginConfig(bcrypt_cost=4, **logins)).table  # type: ignore[arg-type]
+            config = token_kinds.logins(LoginConfig(bcrypt_cost=4, **logins))
+            return build_api(self.node, None, config).table  # type: ignore[arg-type]
 
         super().__init__(build)
 
@@ -190,7 +192,8 @@ def test_password_rotation_through_a_second_user(world: World) -> None:
     after = world.log_in(first + "-2")
     assert (outcome(before.put, b"m"), outcome(after.put, b"m")) == ("OK", "OK")
     world.auth("UserDelete", name=first)
-    assert (outcome(before.put, b"m"), outcome(after.put, b"m")) == (BAD_TOKEN, "OK")
+    rejected = "3 revision of auth store is old" if token_kinds.KIND == "jwt" else BAD_TOKEN
+    assert (outcome(before.put, b"m"), outcome(after.put, b"m")) == (rejected, "OK")
 
 
 def test_users_can_query_only_their_own_user_and_roles(world: World) -> None:
@@ -330,6 +333,7 @@ def test_each_watch_is_authorized_separately(world: World) -> None:
 
 
 @ours
+@token_kinds.only("simple", "jwt")
 def test_watch_survives_token_invalidation_but_not_permission_loss(world: World) -> None:
     name, client = fresh(world, (READ, b"v", b""))
     stream = client.watch_stream()
@@ -339,7 +343,11 @@ def test_watch_survives_token_invalidation_but_not_permission_loss(world: World)
     world.root.put(b"v", b"1")
     assert stream.receive().events[0].kv.value == b"1"
     stream.send(create(b"v"))
-    assert "Unauthenticated desc = etcdserver: invalid auth token" in stream.receive().cancel_reason
+    assert stream.receive().cancel_reason.endswith(
+        "InvalidArgument desc = etcdserver: revision of auth store is old"
+        if token_kinds.KIND == "jwt"
+        else "Unauthenticated desc = etcdserver: invalid auth token"
+    )
     world.auth("RoleRevokePermission", role=name, key=b"v")
     world.root.put(b"v", b"2")
     ended = stream.receive()
@@ -366,6 +374,7 @@ def test_watch_created_while_auth_was_disabled_is_canceled_on_enable() -> None:
         stream.cancel()
 
 
+@token_kinds.only("simple")
 def test_tokens(world: World) -> None:
     name, client = fresh(world, (READ_WRITE, b"t", b""))
     token = dict(client.metadata)["token"]
@@ -386,6 +395,7 @@ def test_tokens(world: World) -> None:
 
 
 @ours
+@token_kinds.only("simple")
 def test_idle_token_expires_but_its_watches_continue() -> None:
     with closing(Server()) as server:
         world = World(server.channel)
@@ -436,7 +446,9 @@ def test_long_lived_token(world: World) -> None:
     assert outcome(holder.put, b"m") == "OK"
     assert outcome(holder.put, b"n") == DENIED
     listed = call("List", tokens_pb2.ListTokensRequest(), tokens_pb2.ListTokensResponse)
-    assert [(each.name, each.user) for each in listed.tokens] == [(name, name)]
+    others = token_kinds.KIND == "long-lived"
+    found = [(each.name, each.user) for each in listed.tokens if each.name == name or not others]
+    assert found == [(name, name)]
     call("Revoke", tokens_pb2.RevokeTokenRequest(name=name), tokens_pb2.RevokeTokenResponse)
     assert outcome(holder.put, b"m") == BAD_TOKEN
 
@@ -487,12 +499,12 @@ def test_signed_token_is_stale_for_keys_after_any_auth_change(tmp_path: Path) ->
     secret.write_bytes(b"s" * 64)
     server = Server(tokens="jwt", jwt={"sign-method": "HS256", "priv-key": str(secret)})
     world = World(server.channel)
-    root = world.root
+    root = world.with_token(world.token("root"))
     old = "3 revision of auth store is old"
     assert outcome(root.put, b"a") == "OK"
     world.auth("RoleAdd", name="x")
     assert (outcome(root.range, b"a"), outcome(root.put, b"a")) == (old, old)
-    assert outcome(world.auth, "UserList") == "OK"
+    assert outcome(world.auth, "UserList", root) == "OK"
     stream = root.watch_stream()
     stream.send(create(b"a"))
     assert old[2:] in stream.receive().cancel_reason

@@ -29,7 +29,7 @@ from kvstore.pb import (
     v3lock_pb2,
 )
 from kvstore.security.secret_encryption import SecretCipher
-from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
@@ -221,7 +221,7 @@ async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
         (tmp_path / "keys").write_text(base64.b64encode(bytes(32)).decode())
         vault = SecretCipher(str(tmp_path / "keys"))
         await vault.open()
-        logins = LoginConfig(bcrypt_cost=4)
+        logins = token_kinds.logins()
         table = build_api(registry.node, registry.service, logins, vault).table
         front = transport(table)
         (address,) = await front.listen("127.0.0.1:0")

@@ -12,9 +12,9 @@ import pytest
 
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import registry_pb2 as pb
-from kvstore.pb import rpc_pb2
-from kvstore.security.settings import LoginConfig
+from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.store.node.users import MEMBER, AuthChange
+from tests.support import token_kinds
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
@@ -72,6 +72,11 @@ async def two_services(channel: Any) -> dict[str, Caller]:
     await caller.auth("AuthEnable")
     for user in ("root", "payment", "search"):
         token = (await caller.auth("Authenticate", name=user, password=user)).token
+        if token_kinds.KIND == "long-lived" and user != "root":
+            request = token_kinds.create_request(user).SerializeToString()
+            create = channel.unary_unary(token_kinds.CREATE)
+            response = await create(request, metadata=callers["root"].metadata)
+            token = tokens_pb2.CreateTokenResponse.FromString(response).secret
         callers[user] = Caller(channel, token)
     return callers
 
@@ -80,7 +85,7 @@ async def two_services(channel: Any) -> dict[str, Caller]:
 async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
-        table = build_api(registry.node, registry.service, LoginConfig(bcrypt_cost=4)).table
+        table = build_api(registry.node, registry.service, token_kinds.logins()).table
         front = transport(table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
@@ -120,6 +125,10 @@ async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
             watch = watching(request, metadata=payment.metadata)
             assert pb.WatchResponse.FromString(await watch.read()).is_snapshot
             await callers["root"].auth("UserRevokeRole", name="payment", role="payment")
+            if token_kinds.KIND == "jwt":  # the change has outdated all tokens
+                for user, caller in callers.items():
+                    token = (await caller.auth("Authenticate", name=user, password=user)).token
+                    caller.metadata = (("token", token),)
             assert await outcome(payment("Deregister", name=name)) == DENIED
             assert await outcome(callers["root"]("Deregister", name=name)) == "OK"
             with pytest.raises(grpc.aio.AioRpcError, match=DENIED):
@@ -142,7 +151,7 @@ async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> N
             return await read(*args, **options)
 
         service.instances = read_later  # type: ignore[method-assign]
-        front = transport(build_api(registry.node, service, LoginConfig(bcrypt_cost=4)).table)
+        front = transport(build_api(registry.node, service, token_kinds.logins()).table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
         async with grpc.aio.insecure_channel(address, options=UNLIMITED) as channel:

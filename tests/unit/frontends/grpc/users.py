@@ -10,7 +10,8 @@ from typing import Any
 
 import grpc
 
-from kvstore.pb import auth_pb2, rpc_pb2
+from kvstore.pb import auth_pb2, rpc_pb2, tokens_pb2
+from tests.support import token_kinds
 from tests.unit.frontends.grpc.client import Client
 
 __all__ = ("READ", "READ_WRITE", "WRITE", "World", "outcome")
@@ -36,6 +37,7 @@ class World:
         self.channel = channel
         self.anonymous = Client(channel)
         self.clients: dict[str, Client] = {}
+        self._signed: list[tuple[Client, str, str | None]] = []
         root = self.root = self.anonymous
         self.add("root")
         self.auth("UserGrantRole", user="root", role="root")
@@ -49,6 +51,7 @@ class World:
         root.put(b"a/1", b"1")
         root.put(b"b", b"2")
         self.auth("AuthEnable")
+        self.root = self.with_token(self.token("root"))
         for name in ("root", "ro", "wo", "rw", "no"):
             self.clients[name] = self.log_in(name)
         self.root = self.clients["root"]
@@ -62,7 +65,10 @@ class World:
         short = name if name.startswith("Auth") else f"Auth{name}"
         request = getattr(rpc_pb2, f"{short}Request")(**fields)
         response = getattr(rpc_pb2, f"{short}Response")
-        return (client or self.root).unary(f"/etcdserverpb.Auth/{name}", request, response)
+        result = (client or self.root).unary(f"/etcdserverpb.Auth/{name}", request, response)
+        if not name.endswith(("Authenticate", "Get", "List", "Status")):
+            self._renew_signed_tokens()
+        return result
 
     def add(self, user: str, role: str = "", *permissions: tuple[int, bytes, bytes]) -> None:
         """Adds a user whose password is its name, optionally with a new role that has these
@@ -85,8 +91,24 @@ class World:
         return str(self.auth("Authenticate", self.anonymous, name=user, password=word).token)
 
     def log_in(self, user: str, password: str | None = None) -> Client:
-        """Returns a client logged in as `user`."""
-        return self.with_token(self.token(user, password))
+        """Returns a client logged in as `user`, with the kind of token under test."""
+        token = self.token(user, password)
+        if token_kinds.KIND == "long-lived":
+            request = token_kinds.create_request(user)
+            response = self.root.unary(token_kinds.CREATE, request, tokens_pb2.CreateTokenResponse)
+            token = response.secret
+        client = self.with_token(token)
+        if token_kinds.KIND == "jwt":
+            self._signed.append((client, user, password))
+        return client
+
+    def _renew_signed_tokens(self) -> None:
+        """Logs in again, as clients do when a change has outdated their JWTs."""
+        for client, user, password in list(self._signed):
+            try:
+                client.metadata = [("token", self.token(user, password))]
+            except grpc.RpcError:
+                self._signed.remove((client, user, password))
 
     def with_token(self, token: str, name: str = "token") -> Client:
         """Returns a client that sends `token`."""

@@ -17,7 +17,7 @@ from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.registry.registry import Registry
-from kvstore.security.settings import LoginConfig
+from tests.support import token_kinds
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import put
@@ -101,7 +101,7 @@ class Served:
 async def served(directory: Path) -> AsyncIterator[Served]:
     async with registry_cluster(directory, "a") as made:
         registry = made.registries["a"]
-        api = build_api(registry.node, registry.service, LoginConfig(bcrypt_cost=4))
+        api = build_api(registry.node, registry.service, token_kinds.logins())
         member = Served(registry, api)
         member.discovery.register()
         front = transport(api.table)
