@@ -84,9 +84,7 @@ async def http_frontends(
         frontends = Frontends(cluster, session)
         try:
             for name, registry in cluster.registries.items():
-                api = build_api(
-                    registry.node, registry.service, token_kinds.logins(logins or LoginConfig())
-                )
+                api = build_api(registry.node, registry.service, token_kinds.logins(logins))
                 context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
                 context = ServerContext(
                     registry.node,

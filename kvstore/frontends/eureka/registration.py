@@ -153,7 +153,8 @@ class WriteEndpoints:
                 hint = Status.UNKNOWN
             if hint is not None:
                 await self._registry.report(name, hint)
-        await self._registry.override(name, None)
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+            await self._registry.override(name, None)
         return empty()
 
     async def annotate(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
