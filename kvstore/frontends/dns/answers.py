@@ -1,4 +1,4 @@
-"""Builds DNS answers from the catalog. Uses no clock or network.
+"""Builds DNS answers from the catalog. Uses no clock or network, and takes randomness as an input.
 
 1. Answers contain only routable instances: healthy (UP, DEGRADED) and not on standby
    (`kvstore.model.routability`).
@@ -16,7 +16,6 @@
 
 from __future__ import annotations
 
-import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -45,6 +44,7 @@ from kvstore.frontends.dns.limits import (
     ANSWER_INSTANCES_MAX,
     NAME_BYTES_MAX,
     NEGATIVE_TTL_S_MAX,
+    RANDOM_BITS,
 )
 from kvstore.frontends.dns.names import (
     NameKind,
@@ -77,6 +77,7 @@ __all__ = (
     "AnswerBuilder",
     "PreparedQueryDependency",
     "Instances",
+    "RandomBits",
     "Services",
 )
 
@@ -97,6 +98,10 @@ SRV, TXT, PTR, NS, SOA, ANY = (
     RdataType.SOA,
     RdataType.ANY,
 )
+
+
+RandomBits = Callable[[int], int]
+"""A function such as `random.getrandbits`."""
 
 
 class Instances(Protocol):
@@ -145,6 +150,8 @@ class DnsAnswer:
     """Additional records, keyed by the name or record that refers to them."""
     alias_addresses: dict[bytes, list[list[Record]]] = field(default_factory=dict)
     """Additional records of the SRV targets that are aliases, in groups like the answer section."""
+    random_bits: RandomBits = field(default=lambda _: 0)
+    """Selects the first record of each group, and one of several host names."""
     page_seed: int = 0
     pages: int = 1
     """The number of different answers to this query. This is number `page_seed % pages`."""
@@ -174,7 +181,9 @@ class AnswerBuilder:
         settings: DnsSettings,
         services: Services,
         find: Callable[[bytes | str], Iterable[InstanceName]],
+        random_bits: RandomBits,
     ) -> None:
+        self._random_bits = random_bits
         self._settings = settings
         self._services = services
         self._find_at = find
@@ -190,7 +199,7 @@ class AnswerBuilder:
 
         `page_seed` is a random number that selects the page if there are too many instances.
         """
-        answer = DnsAnswer(basis=parsed.service, page_seed=page_seed)
+        answer = DnsAnswer(basis=parsed.service, random_bits=self._random_bits, page_seed=page_seed)
         exists = self._fill(answer, parsed, owner, kind)
         if not answer.groups:
             answer.rcode = Rcode.NOERROR if exists else Rcode.NXDOMAIN
@@ -539,7 +548,7 @@ def _add_alias(answer: DnsAnswer, owner: bytes, ttl_s: int, hosts: Iterable[byte
     """Adds a CNAME to a random one of `hosts`, because a name can have only one."""
     distinct = list(dict.fromkeys(hosts))
     answer.uncacheable = len(distinct) > 1
-    host = random.choice(distinct) if answer.uncacheable else distinct[0]
+    host = distinct[answer.random_bits(RANDOM_BITS) % len(distinct) if answer.uncacheable else 0]
     answer.groups.append([records.name_record(owner, CNAME, ttl_s, host)])
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from random import getrandbits
 from typing import Final
 
 from dns.rcode import Rcode
@@ -167,7 +168,7 @@ class RemoteAnswerBuilder:
         if mirror.is_fresh and mirror.found is not None and mirror.found.ttl_s is not None:
             settings = replace(settings, ttl_s=mirror.found.ttl_s)
         catalog = _SingleServiceCatalog(mirror.instances, mirror.version)
-        answer = AnswerBuilder(settings, catalog, lambda _: ()).answer(
+        answer = AnswerBuilder(settings, catalog, lambda _: (), getrandbits).answer(
             parsed, owner, kind, page_seed
         )
         answer.service = None  # a local service may have the same name

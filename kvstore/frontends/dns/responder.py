@@ -97,7 +97,7 @@ class Responder:
         self._counts = counts
         self._reverse = ReverseIndex(catalog, run)
         self._permitted = AuthorizedCatalog(catalog, settings.user)
-        self._answers = AnswerBuilder(settings, self._permitted, self._reverse.find)
+        self._answers = AnswerBuilder(settings, self._permitted, self._reverse.find, getrandbits)
         self._cache = ResponseCache()
         self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict

@@ -20,7 +20,6 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from random import getrandbits
 from typing import Final, NamedTuple
 
 import dns.exception
@@ -29,7 +28,7 @@ from dns.opcode import Opcode
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
-from kvstore.frontends.dns.answers import DnsAnswer
+from kvstore.frontends.dns.answers import DnsAnswer, RandomBits
 from kvstore.frontends.dns.limits import (
     QUERY_BYTES_MAX,
     QUERY_FORMS_MAX,
@@ -260,11 +259,11 @@ class _Additional:
         self.count = len(chunks)
         self.groups = groups
 
-    def rotated(self) -> bytes:
+    def rotated(self, random_bits: RandomBits) -> bytes:
         """Returns the records, with a random start in each group."""
         data = b""
         for group in self.groups:
-            at = group.offsets[getrandbits(RANDOM_BITS) % group.count]
+            at = group.offsets[random_bits(RANDOM_BITS) % group.count]
             data += group.ring[at : at + group.size]
         return data
 
@@ -293,6 +292,7 @@ class EncodedAnswer:
         "_authority",
         "_extra_count",
         "_groups",
+        "_random_bits",
         "_rotates_additional",
         "_tail",
         "count",
@@ -309,6 +309,7 @@ class EncodedAnswer:
         own = (answer.service,) if answer.service is not None and answer.groups else ()
         self.services: tuple[ServiceName, ...] = (*own, *answer.alias_targets)
         """The local services whose instances are in the answer."""
+        self._random_bits = answer.random_bits
         self.pages = answer.pages
         self.ttl_s = 0
         self.count = 0
@@ -357,7 +358,7 @@ class EncodedAnswer:
             return self._assembled(message, question, form, space, set_tc)
         records = question
         for group in self._groups:
-            at = group.offsets[getrandbits(RANDOM_BITS) % group.count]
+            at = group.offsets[self._random_bits(RANDOM_BITS) % group.count]
             records += group.ring[at : at + group.size]
         extra_count = self._extra_count + form.opt_count
         flags = form.flags | self.rcode
@@ -378,7 +379,7 @@ class EncodedAnswer:
         candidates: list[_Additional | None] = []
         answers = authority = 0
         for group in self._groups:
-            first = getrandbits(RANDOM_BITS) % group.count
+            first = self._random_bits(RANDOM_BITS) % group.count
             last, at = first + group.count, group.offsets[first]
             if group.size > space:
                 last = bisect_right(group.offsets, at + space, first) - 1
@@ -405,7 +406,7 @@ class EncodedAnswer:
                 if space < 0:
                     break
                 included.add(extra)
-                chunks.append(extra.rotated() if extra.groups else extra.data)
+                chunks.append(extra.rotated(self._random_bits) if extra.groups else extra.data)
                 extra_count += extra.count
         chunks[0] = _pack_head(message, flags, 1, answers, authority, extra_count)
         chunks.append(form.opt)
