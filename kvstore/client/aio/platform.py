@@ -159,6 +159,17 @@ class AsyncTransport(ConnectionBase):
         self._tasks: set[Task] = set()
         self._shutdown_tasks: set[Task] = set()
         """Tasks that `close` waits for instead of canceling."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def check_loop(self) -> None:
+        """Raises ClientClosedError if the client has outlived the event loop of its first use."""
+        running = asyncio._get_running_loop()
+        loop = self._loop = self._loop or running
+        if loop is not None and not loop.is_running() and (running or loop.is_closed()):
+            raise ClientClosedError(
+                "cannot use an AsyncClient after its event loop has stopped; create a client in "
+                "each event loop, or give the HTTP transport a function that creates one"
+            )
 
     async def close(self) -> None:
         """Stops the background tasks and closes the channels. Idempotent."""
@@ -203,6 +214,7 @@ class AsyncTransport(ConnectionBase):
         await asyncio.sleep(seconds)
 
     def make_channel(self, endpoint: Endpoint) -> Any:
+        self.check_loop()
         if endpoint.secure and self.tls.verify:
             return grpc.aio.secure_channel(endpoint.target, self.tls.credentials, self.options)
         return grpc.aio.insecure_channel(self.insecure_target(endpoint), self.options)

@@ -144,6 +144,9 @@ class Transport(ConnectionBase):
         close_channels(channels)
         join_threads(threads)
 
+    def check_loop(self) -> None:
+        """Does nothing, because threads need no event loop."""
+
     def spawn(self, work: Work, name: str) -> Thread:
         """Runs `work` in a new thread, which `close` waits for.
 

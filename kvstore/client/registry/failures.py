@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import http.client
+import re
 import socket
 import sys
 from collections.abc import Iterator
@@ -27,7 +28,15 @@ from kvstore.client.registry.errors import (
 )
 from kvstore.errors import Code
 
-__all__ = ("ClassifiedError", "Failure", "ignore_handled_exception", "judge")
+__all__ = (
+    "UNAVAILABLE_STATUSES",
+    "ClassifiedError",
+    "Failure",
+    "ignore_handled_exception",
+    "judge",
+    "status_of",
+    "timed_out",
+)
 
 
 class Failure(Enum):
@@ -45,11 +54,19 @@ class Failure(Enum):
 
 
 class ClassifiedError(Exception):
-    """A failed attempt whose cause is already known. `judge` returns its `failure`."""
+    """A failed attempt whose cause is already known. `judge` returns its `failure`.
 
-    def __init__(self, message: str, failure: Failure) -> None:
+    `status` is the HTTP status of the response, if there was one.
+    """
+
+    def __init__(self, message: str, failure: Failure, status: int | None = None) -> None:
         super().__init__(message)
         self.failure = failure
+        self.status = status
+
+
+UNAVAILABLE_STATUSES = frozenset({502, 503, 504})
+"""The HTTP statuses that say more about the instance than about the request."""
 
 
 _NO_CONNECTION = frozenset(
@@ -62,6 +79,12 @@ _NEVER_CALLED = (
     *(NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError),
     *(ConnectError, socket.gaierror),
 )
+_GRPC_CONNECTION_LOST = re.compile(
+    "failed to connect|socket closed|connection reset|broken pipe|recvmsg|sendmsg|stream removed"
+    "|end of tcp stream|goaway|ping timeout",
+    re.IGNORECASE,
+)
+"""gRPC uses UNAVAILABLE both for these errors of its own and for a server's response."""
 _CHAIN_MAX = 8
 _handled: ContextVar[BaseException | None] = ContextVar("kvstore_handled", default=None)
 
@@ -107,6 +130,25 @@ def judge(error: BaseException) -> Failure:
         if isinstance(each, UnavailableError):
             failure = Failure.INSTANCE
     return failure
+
+
+def status_of(error: Any) -> int | None:
+    """Returns the HTTP status, or its equivalent, of the response behind an instance's failure.
+
+    Returns None if the instance did not respond.
+    """
+    if not (isinstance(error, grpc.RpcError) and hasattr(error, "code")):
+        return _http_status(error)
+    if error.code() is grpc.StatusCode.UNAVAILABLE:
+        return None if _GRPC_CONNECTION_LOST.search(error.details() or "") else 503
+    return None if timed_out(error) else 500
+
+
+def timed_out(error: Any) -> bool:
+    """Returns whether an instance's failure is a timeout."""
+    if isinstance(error, grpc.RpcError) and hasattr(error, "code"):
+        return error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    return any(isinstance(each, TimeoutError) for each in _chain(error))
 
 
 def _of_grpc(error: Any) -> Failure:

@@ -6,7 +6,9 @@ __all__ = (
     "ACK_TIMEOUT_S",
     "BEHIND_ROUNDS",
     "CHANNEL_LINGER_S",
+    "CONNECTION_FAILURES_MAX",
     "DRAIN_S",
+    "FAILOVER_SENDS_MAX",
     "HEARTBEAT_BATCH_MAX",
     "HEARTBEAT_BATCH_WINDOW",
     "HEARTBEAT_FRACTION",
@@ -16,10 +18,17 @@ __all__ = (
     "HEARTBEAT_TIMEOUT_MIN_S",
     "DEREGISTER_TIMEOUT_S",
     "LINGER_S",
+    "PROBE_INTERVAL_MAX_S",
+    "PROBE_INTERVAL_S",
+    "PROBE_TIMEOUT_MAX_S",
+    "PROBE_TIMEOUT_MIN_S",
     "READY_TIMEOUT_S",
     "REGISTER_RETRY_MAX_S",
     "REGISTER_TIMEOUT_S",
     "CONCURRENT_REGISTRATIONS",
+    "STALL_MIN_S",
+    "UNAVAILABLE_RESPONSES_MAX",
+    "UNLIMITED_PROBE_PERIOD",
     "WAIT_MARGIN_S",
 )
 
@@ -71,6 +80,31 @@ READY_TIMEOUT_S = 5.0
 LINGER_S = 0.1
 """How long to keep serving after the last acknowledgment, for requests that are already in
 flight."""
+
+FAILOVER_SENDS_MAX = 10
+"""Failover ends once this many instances may have received the request, in case it is the request
+that crashes or stalls them."""
+
+CONNECTION_FAILURES_MAX = 2
+"""An instance is down after this many consecutive refused or lost connections, or one timeout. A
+single lost connection is often just an idle one that the server has closed."""
+
+UNAVAILABLE_RESPONSES_MAX = 5
+"""An instance is down after this many consecutive responses that say it is unavailable."""
+
+STALL_MIN_S = 0.04
+"""A request that is canceled sooner than this shows nothing about its instance."""
+
+PROBE_INTERVAL_S = 1.0
+"""Delay before the first probe of an instance that is down, and the increase for each later one."""
+
+PROBE_INTERVAL_MAX_S = 10.0
+PROBE_TIMEOUT_MIN_S = 0.05
+PROBE_TIMEOUT_MAX_S = 1.0
+"""Limits of the timeout for probing an instance that timed out. Slow services get more time."""
+
+UNLIMITED_PROBE_PERIOD = 30
+"""One in this many probes ignores earlier timeouts, which may have been unusually short."""
 
 CHANNEL_LINGER_S = 30.0
 """Delay before the channel to a removed instance is closed."""

@@ -88,8 +88,8 @@ class PolicyCursor:
 class TrafficSplit(Balancer):
     """Splits traffic by weight between subsets of the instances, each with its own balancer.
 
-    Subsets are selected by the labels from `labels_of`. The share of an empty subset is distributed
-    among the others.
+    Subsets are selected by the labels from `labels_of`. The share of a subset that is empty, or
+    whose instances are all to be avoided, is distributed among the others.
     """
 
     def __init__(
@@ -113,8 +113,9 @@ class TrafficSplit(Balancer):
                 for labels, weight, balancer in self._shares
                 if (part := _subset(instances, labels))
             ]
-        at = self._random() * sum(weight for weight, _, _ in self._parts)
-        for weight, balancer, part in self._parts:
+        parts = [each for each in self._parts if any(one.id not in avoid for one in each[2])]
+        at = self._random() * sum(weight for weight, _, _ in parts)
+        for weight, balancer, part in parts:
             at -= weight
             if at < 0:
                 return balancer.pick(part, key=key, avoid=avoid)

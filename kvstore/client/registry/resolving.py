@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random as random_module
 import socket
@@ -17,7 +18,16 @@ from kvstore.client.errors import KvError
 from kvstore.client.registry.balancers import Balancer, RoundRobin
 from kvstore.client.registry.deadlines import deadline_at
 from kvstore.client.registry.errors import NoInstanceError
-from kvstore.client.registry.failures import Failure, judge
+from kvstore.client.registry.failures import (
+    UNAVAILABLE_STATUSES,
+    ClassifiedError,
+    Failure,
+    judge,
+    status_of,
+    timed_out,
+)
+from kvstore.client.registry.limits import FAILOVER_SENDS_MAX
+from kvstore.client.registry.liveness import Liveness
 from kvstore.client.registry.mesh_policy import NO_MESH_POLICY, components_of
 from kvstore.client.registry.outliers import Outliers
 from kvstore.client.registry.results import Update
@@ -46,6 +56,10 @@ class ResolverOptions(NamedTuple):
     judge: Callable[[BaseException], Failure]
     random: Callable[[], float]
     clock: Callable[[], float]
+    skip_down: bool = False
+    """Whether to skip instances that are down. Explicit outlier detection replaces this."""
+    free_failover: bool = False
+    """Whether failover is exempt from the budget. An explicit budget covers every retry."""
 
     @classmethod
     def make(
@@ -68,6 +82,8 @@ class ResolverOptions(NamedTuple):
             judge,
             random,
             clock,
+            skip_down=outliers is None,
+            free_failover=budget is None,
         )
 
 
@@ -92,6 +108,7 @@ class ResolverBase:
         self._mesh_policy = NO_MESH_POLICY
         self._awaiting_policy = use_mesh_policy
         self._view = EMPTY
+        self._liveness = Liveness(options.clock)
         self._last_error: KvError | None = None
         self._callbacks: list[Callable[[Change], None]] = []
         self._balancer_lock = threading.Lock()
@@ -122,8 +139,12 @@ class ResolverBase:
 
     def instances(self) -> tuple[Instance, ...]:
         """Returns the cached instances. Check `stale` if they must be current."""
-        check_process(self._pid)
+        self._check_updating()
         return self._view.instances
+
+    def _check_updating(self) -> None:
+        """Raises ClientClosedError if the cache is no longer updated, although it is not closed."""
+        check_process(self._pid)
 
     def on_change(self, callback: Callable[[Change], None]) -> None:
         """Registers a callback for changes to the instances.
@@ -147,8 +168,8 @@ class ResolverBase:
     def pick(self, *, key: str = "", avoid: Container[str] = ()) -> Instance:
         """Selects an instance for the next request from the cache.
 
-        Instances that are draining or down are not selected. Ejected instances and those in `avoid`
-        are selected only if there is no other.
+        Instances that are draining or down are not selected. Instances that are ejected, have
+        stopped responding or are in `avoid` are selected only if there is no other.
 
         Args:
             key: Hash key. With `ConsistentHash`, equal keys go to the same instance.
@@ -160,25 +181,34 @@ class ResolverBase:
         Raises:
             NoInstanceError: No instance is available, or the resolver is not ready.
         """
-        check_process(self._pid)
-        view = self._view
+        return self._pick(key, avoid, retryable=False, remaining_s=math.inf)[0]
+
+    def _pick(
+        self, key: str, avoid: Container[str], *, retryable: bool, remaining_s: float
+    ) -> tuple[Instance, float]:
+        """Like `pick`. Also returns a timeout, which is finite only for a probe."""
+        self._check_updating()
+        view, options = self._view, self._options
         candidates = view.candidates
-        ejected = self._options.outliers.ejected()
+        ejected = options.outliers.ejected()
         with self._balancer_lock:
-            balancer = self._options.balancer
-            chosen = None
-            if ejected or avoid:
-                excluded = [
-                    each.id for each in candidates if each.id in ejected or each.id in avoid
-                ]
-                chosen = balancer.pick(candidates, key=key, avoid=frozenset(excluded))
-                if chosen is None and ejected and avoid:
-                    chosen = balancer.pick(candidates, key=key, avoid=avoid)
-            if chosen is None:
-                chosen = balancer.pick(candidates, key=key)
-        if chosen is None:
-            raise NoInstanceError(self._no_instance_message(view))
-        return chosen
+            liveness = self._current_liveness()
+            down, worst = liveness.to_skip(probe=not avoid, retryable=retryable)
+            skips = (down | ejected, down, worst) if options.skip_down else (ejected,)
+            tried = {each.id for each in candidates if each.id in avoid} if avoid else set()
+            for excluded in (*(each | tried for each in skips), tried, ()):
+                if chosen := options.balancer.pick(candidates, key=key, avoid=excluded):
+                    break
+            else:
+                raise NoInstanceError(self._no_instance_message(view))
+            if avoid or not options.skip_down:
+                return chosen, math.inf
+            return chosen, liveness.begin_probe(chosen.id, remaining_s, retryable=retryable)
+
+    def _current_liveness(self) -> Liveness:
+        if self._view.ready:
+            self._liveness.track(self._view.candidates)
+        return self._liveness
 
     def began(self, instance: Instance) -> None:
         """Records the start of a request made without `call`, for balancers that track load.
@@ -196,13 +226,34 @@ class ResolverBase:
             instance: The instance that was passed to `began`.
             error: The request's exception, or None if it succeeded.
         """
+        self._record(instance, error, 0.0)
+
+    def _record(self, instance: Instance, error: BaseException | None, waited_s: float) -> None:
+        """Like `ended`, for a request that took `waited_s` seconds, or 0 if that is unknown."""
+        options, liveness = self._options, self._liveness
         with self._balancer_lock:
-            self._options.balancer.ended(instance.id)
+            options.balancer.ended(instance.id)
         if error is not None and not isinstance(error, Exception):
-            return  # a canceled request shows neither success nor failure
-        if error is None or self._options.judge(error) is Failure.CALLER:
-            self._options.outliers.succeeded(instance.id)
-        elif self._options.outliers.failed(instance.id):
+            # The caller's own timeout arrives as a cancellation, but so does a change of mind.
+            if not liveness.is_stall(waited_s):
+                return
+            error = TimeoutError(f"canceled after {waited_s:.2f} s without a response")
+        if error is None or options.judge(error) is Failure.CALLER:
+            if not isinstance(error, ClassifiedError):  # which reports a local error
+                liveness.responded(instance.id, waited_s)
+                options.outliers.succeeded(instance.id)
+            return
+        status = status_of(error)
+        if status is None or status in UNAVAILABLE_STATUSES:
+            if liveness.failed(
+                instance.id, waited_s if timed_out(error) else 0.0, unresponsive=not status
+            ):
+                logger.warning("%s appears to be down: %r", instance.name, error)
+            if options.skip_down:
+                return
+        else:
+            liveness.responded(instance.id, waited_s)
+        if options.outliers.failed(instance.id):
             logger.warning("%s ejected after consecutive failures: %s", instance.name, error)
 
     def _no_instance_message(self, view: View) -> str:
@@ -251,7 +302,11 @@ class ResolverBase:
         options, before = self._options, self._mesh_policy
         components = components_of(policy, self._selection.prefer_zone, options.random, before)
         with self._balancer_lock:
-            self._options = options._replace(balancer=components.balancer, retry=components.retry)
+            self._options = options._replace(
+                balancer=components.balancer,
+                retry=components.retry,
+                skip_down=not policy.HasField("outliers"),
+            )
         options.outliers.policy = components.outliers
         self._mesh_policy = components.call_policy
         self._awaiting_policy = False
@@ -299,6 +354,7 @@ class Attempt(NamedTuple):
     instance: Instance
     deadline: float
     """The deadline of the attempt, which may be infinite."""
+    began_at: float = math.inf
 
 
 class CallPlan:
@@ -312,7 +368,9 @@ class CallPlan:
         "_resolver",
         "_retry",
         "_retry_if",
+        "_sends",
         "_tried",
+        "_untried",
     )
 
     def __init__(
@@ -331,7 +389,10 @@ class CallPlan:
         self._idempotent = idempotent
         self._retry_if = retry_if
         self._failures = 0
+        self._sends = 0
         self._tried: set[str] = set()
+        self._untried = ""
+        """The ID of the latest attempt's instance, if that was the call's first attempt on it."""
 
     @property
     def deadline(self) -> float:
@@ -340,30 +401,44 @@ class CallPlan:
 
     def begin(self) -> Attempt:
         """Starts an attempt, preferring an untried instance. Raises NoInstanceError."""
-        instance = self._resolver.pick(key=self._key, avoid=self._tried)
+        now, retry = self._resolver._options.clock(), self._retry
+        self._untried = ""
+        instance, probe_s = self._resolver._pick(
+            self._key,
+            self._tried,
+            retryable=self._idempotent and retry.attempts > 1,
+            remaining_s=self._deadline - now,
+        )
+        self._untried = "" if instance.id in self._tried else instance.id
         self._tried.add(instance.id)
         self._resolver.began(instance)
-        deadline = self._deadline
-        if self._retry.attempt_s is not None:
-            deadline = min(deadline, self._resolver._options.clock() + self._retry.attempt_s)
-        return Attempt(instance, deadline)
+        timeout_s = probe_s if retry.attempt_s is None else min(probe_s, retry.attempt_s)
+        return Attempt(instance, min(self._deadline, now + timeout_s), now)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
         """Records the result of an attempt."""
-        self._resolver.ended(attempt.instance, error)
+        waited_s = max(self._resolver._options.clock() - attempt.began_at, 0.0)
+        self._resolver._record(attempt.instance, error, waited_s)
 
     def backoff_s(self, error: Exception) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised."""
         options = self._resolver._options
-        self._failures += 1
-        if self._failures >= self._retry.attempts:
-            return None
         failure = options.judge(error)
         if failure is Failure.CALLER or (failure is Failure.INSTANCE and not self._idempotent):
             return None
+        self._sends += failure is Failure.INSTANCE
+        unresponsive = self._resolver._liveness.unresponsive()
+        others = {each.id for each in self._resolver.view.candidates} - self._tried
+        failover = bool(others) and self._untried in unresponsive
+        unlimited = failover and self._retry.fails_over and self._sends < FAILOVER_SENDS_MAX
+        self._failures += 1
+        if self._failures >= self._retry.attempts and not unlimited:
+            return None
         if self._retry_if is not None and not self._retry_if(error):
             return None
-        backoff = self._retry.pause_s(self._failures, options.random)
-        if options.clock() + backoff >= self._deadline or not options.budget.spend():
+        # Neither an attempt that was not sent nor one that moves to a live instance adds load.
+        free = failover and (failure is Failure.NOT_SENT or not others <= unresponsive)
+        backoff = self._retry.pause_s(1 if unlimited else self._failures, options.random)
+        if options.clock() + backoff >= self._deadline:
             return None
-        return backoff
+        return backoff if (free and options.free_failover) or options.budget.spend() else None

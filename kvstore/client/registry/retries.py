@@ -10,18 +10,28 @@ from dataclasses import dataclass
 __all__ = ("NO_RETRY", "RetryBudget", "RetryPolicy")
 
 
+class _DefaultAttempts(int):
+    """Distinguishes the default number of attempts from the same number set explicitly."""
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """The number of attempts and the backoff between them."""
 
-    attempts: int = 3
-    """The maximum number of attempts, including the first."""
+    attempts: int = _DefaultAttempts(3)
+    """The maximum number of attempts, including the first. Unless it is set explicitly, a call also
+    fails over from each instance that does not respond to one that it has not tried."""
     first_s: float = 0.025
     """The upper limit of the first backoff (full jitter). The limit doubles with each attempt."""
     max_s: float = 1.0
     """The maximum backoff."""
     attempt_s: float | None = None
     """The timeout of each attempt, or None to use all of the call's remaining time."""
+
+    @property
+    def fails_over(self) -> bool:
+        """Whether `attempts` has its default, and so does not limit failover."""
+        return isinstance(self.attempts, _DefaultAttempts)
 
     def pause_s(self, failures: int, random: Callable[[], float]) -> float:
         """Returns a random backoff in seconds for the given number of failures."""

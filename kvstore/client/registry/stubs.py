@@ -61,17 +61,20 @@ class _ServiceChannel:
         """Returns a callable for a bidirectional streaming method."""
         return self._streaming("stream_stream", args, kwargs)
 
-    def _method(self, instance: Instance, kind: str, args: Any, kwargs: Any) -> Any:
-        return getattr(self._pool.channel(instance), kind)(*args, **kwargs)
-
     def _single(self, kind: str, args: Any, kwargs: Any, **call_options: Any) -> Any:
         """Returns a callable that obtains a single response through the resolver's `call`."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
+            channels: list[Any] = []
+
+            def send(instance: Instance) -> Any:
+                channels[:] = [self._pool.channel(instance)]
+                method = getattr(channels[0], kind)(*args, **kwargs)
+                return method(request, timeout=timeout_s(), **options)
+
             return self._resolver.call(
-                lambda instance: self._method(instance, kind, args, kwargs)(
-                    request, timeout=timeout_s(), **options
-                ),
+                send,
+                retry_if=lambda _: self._idempotent or not any(map(_is_connected, channels)),
                 timeout=timeout,
                 **call_options,
             )
@@ -86,7 +89,7 @@ class _ServiceChannel:
             self._resolver.began(instance)
             try:
                 remaining_s = timeout_s(self._resolver._effective_timeout_s(timeout))
-                method = self._method(instance, kind, args, kwargs)
+                method = getattr(self._pool.channel(instance), kind)(*args, **kwargs)
                 stream = method(request, timeout=remaining_s, **options)
             except BaseException as error:
                 self._resolver.ended(instance, error)
@@ -103,6 +106,18 @@ class _ServiceChannel:
     def _ended(self, instance: Instance, call: Any) -> None:
         """Reports the final status of a stream to the resolver."""
         raise AssertionError(f"{type(self).__name__} must override this method")
+
+
+def _is_connected(channel: Any) -> bool:
+    """Returns whether a channel is ready, in which case a connection error is not its own.
+
+    A server that passes on the status of its own failed call has executed the request. Blocking
+    channels have no public method for their state, and interceptors wrap them further.
+    """
+    if hasattr(channel, "_channel"):
+        return _is_connected(channel._channel)
+    state = getattr(channel, "check_connectivity_state", lambda _: None)(False)
+    return bool(state == grpc.ChannelConnectivity.READY.value[0])
 
 
 def _failure(code: Any, details: str | None) -> BaseException | None:

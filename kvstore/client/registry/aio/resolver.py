@@ -12,7 +12,6 @@ from typing import Any, Self, TypeVar
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal, time_limit
-from kvstore.client.base import check_process
 from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.registry.aio.reader import AsyncReader
 from kvstore.client.registry.breaker import CircuitBreaker
@@ -81,7 +80,7 @@ class AsyncResolver(AutoStarted, ResolverBase):
         Raises:
             DeadlineError: The timeout expired or the resolver was closed.
         """
-        check_process(self._pid)
+        self._check_updating()
         self._start()
         await self._changed.wait_for(lambda: self.ready or self._closed, timeout)
         if not self.ready:
@@ -205,6 +204,11 @@ class AsyncResolver(AutoStarted, ResolverBase):
         self._start()
 
     _on_exit = close
+
+    def _check_updating(self) -> None:
+        super()._check_updating()
+        if not self._closed:
+            self._connection.check_loop()
 
     def _start(self) -> None:
         if not self._reader.started and not self._closed:

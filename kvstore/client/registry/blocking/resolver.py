@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, Self, TypeVar
 
-from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Signal, time_limit
@@ -78,7 +77,7 @@ class Resolver(AutoStarted, ResolverBase):
         Raises:
             DeadlineError: The timeout expired or the resolver was closed.
         """
-        check_process(self._pid)
+        self._check_updating()
         self._start()
         self._changed.wait_for(lambda: self.ready or self._closed, timeout)
         if not self.ready:
@@ -199,6 +198,11 @@ class Resolver(AutoStarted, ResolverBase):
         self._start()
 
     _on_exit = close
+
+    def _check_updating(self) -> None:
+        super()._check_updating()
+        if not self._closed:
+            self._connection.check_loop()
 
     def _start(self) -> None:
         if not self._reader.started and not self._closed:

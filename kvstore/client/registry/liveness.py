@@ -1,0 +1,166 @@
+"""Tracks which instances are down, although they are still registered. Does no I/O.
+
+Outlier detection limits how many instances it ejects, because errors often have a common cause.
+An instance that does not respond is of no use however many others fail, so it is skipped until it
+responds to a probe. A probe is an ordinary request, preferably one that can be retried elsewhere.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from kvstore.client.registry.limits import (
+    CONNECTION_FAILURES_MAX,
+    PROBE_INTERVAL_MAX_S,
+    PROBE_INTERVAL_S,
+    PROBE_TIMEOUT_MAX_S,
+    PROBE_TIMEOUT_MIN_S,
+    STALL_MIN_S,
+    UNAVAILABLE_RESPONSES_MAX,
+    UNLIMITED_PROBE_PERIOD,
+)
+from kvstore.client.registry.values import Instance
+
+__all__ = ("Liveness",)
+
+
+@dataclass(slots=True)
+class _Record:
+    """An instance whose latest attempt failed."""
+
+    failures: int = 0
+    unresponsive: bool = False
+    failed_at: float = 0.0
+    """The time of the latest failure or probe."""
+    probes: int = 0
+    stall_s: float = 0.0
+    """The longest time after which an attempt has timed out."""
+
+    @property
+    def down(self) -> bool:
+        limit = CONNECTION_FAILURES_MAX if self.unresponsive else UNAVAILABLE_RESPONSES_MAX
+        return self.stall_s > 0 or self.failures >= limit
+
+
+class Liveness:
+    """What the latest attempts have shown about the instances of one service. Thread-safe."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.generation = 0
+        """Increases whenever an instance is added or registers again."""
+        self._clock = clock
+        self._instances: Sequence[Instance] = ()
+        self._processes: dict[str, object] = {}
+        self._failing: dict[str, _Record] = {}
+        self._responded_at: dict[str, float] = {}
+        self._latency_s = 0.0
+        self._lock = threading.Lock()
+
+    def track(self, instances: Sequence[Instance]) -> None:
+        """Sets the current instances. One that has registered again starts without a record."""
+        if instances is self._instances:
+            return
+        processes: dict[str, object] = {
+            each.id: (each.create_revision, each.lease, each.address, each.port)
+            for each in instances
+        }
+        with self._lock:
+            same = {id for id, each in processes.items() if self._processes.get(id) == each}
+            self.generation += len(same) < len(processes)
+            self._instances, self._processes = instances, processes
+            self._failing = {id: each for id, each in self._failing.items() if id in same}
+            self._responded_at = {id: self._responded_at.get(id, -math.inf) for id in processes}
+
+    def responded(self, id: str, waited_s: float) -> None:
+        """Records a response that took `waited_s` seconds, or 0 if that is unknown."""
+        with self._lock:
+            self._failing.pop(id, None)
+            self._latency_s = waited_s or self._latency_s
+            self._responded_at[id] = self._clock()
+
+    def failed(self, id: str, stall_s: float, *, unresponsive: bool) -> bool:
+        """Records a failed attempt. Returns whether the instance is down because of it.
+
+        `stall_s` is the time after which it timed out, or 0 for other failures. If the instance
+        kept serving other requests in the meantime, only this request is at fault.
+        """
+        now = self._clock()
+        with self._lock:
+            if id not in self._processes or self._responded_at[id] > now - stall_s / 2:
+                return False
+            record = self._failing.setdefault(id, _Record())
+            was_down = record.down
+            record.failures += 1
+            record.unresponsive = unresponsive
+            record.failed_at = now
+            record.stall_s = max(record.stall_s, stall_s)
+            return record.down and not was_down
+
+    def is_stall(self, waited_s: float) -> bool:
+        """Returns whether a response should have arrived within `waited_s` seconds."""
+        return waited_s >= max(STALL_MIN_S, self._latency_s)
+
+    def unresponsive(self) -> set[str]:
+        """Returns the IDs of the instances that did not respond to their latest attempt."""
+        with self._lock:
+            return {id for id, each in self._failing.items() if each.unresponsive}
+
+    def all_failing(self) -> bool:
+        """Returns whether the latest attempt on every instance has failed."""
+        return len(self._failing) == len(self._processes)
+
+    def all_unresponsive(self) -> bool:
+        """Returns whether no instance responded to its latest attempt."""
+        return self.all_failing() and len(self.unresponsive()) == len(self._processes)
+
+    def to_skip(self, *, probe: bool, retryable: bool) -> tuple[set[str], set[str]]:
+        """Returns the IDs of the instances that are down, and of those to skip even if all are.
+
+        With `probe`, the first set omits the instances for which a probe is due. Without it, as in
+        a retry, a single failure is enough to skip an instance.
+        """
+        with self._lock:
+            down = {id: each for id, each in self._failing.items() if each.down or not probe}
+            fewest = min((each.failures for each in down.values()), default=0)
+            due = self._probes_due(retryable) if probe and down else ()
+            return (
+                {id for id in down if id not in due},
+                {id for id, each in down.items() if each.failures > fewest},
+            )
+
+    def begin_probe(self, id: str, remaining_s: float, *, retryable: bool) -> float:
+        """Starts a probe if one is due for `id`. Returns the attempt's timeout, or infinity.
+
+        The timeout leaves time for another instance. The caller's own timeout is not visible here,
+        so the time after which an earlier attempt was abandoned stands in for it.
+        """
+        with self._lock:
+            record = self._failing.get(id)
+            if record is None or id not in self._probes_due(retryable):
+                return math.inf
+            record.probes += 1
+            record.failed_at = self._clock()
+            if not retryable or self.all_failing():
+                return math.inf
+            if record.stall_s and record.probes % UNLIMITED_PROBE_PERIOD:
+                remaining_s = min(remaining_s, record.stall_s, 2 * PROBE_TIMEOUT_MAX_S)
+            return max(remaining_s / 2, 2 * self._latency_s, PROBE_TIMEOUT_MIN_S)
+
+    def _probes_due(self, retryable: bool) -> set[str]:
+        """Instances that time out take turns, so that their probes delay few requests in total.
+
+        Requests that cannot be retried wait twice as long, so they probe only if no other does.
+        """
+        now, stalled = self._clock(), sum(each.stall_s > 0 for each in self._failing.values())
+        return {
+            id
+            for id, each in self._failing.items()
+            if each.down
+            and now - each.failed_at
+            >= min(PROBE_INTERVAL_S * (each.probes + 1), PROBE_INTERVAL_MAX_S)
+            * (stalled if each.stall_s else 1)
+            * (1 if retryable else 2)
+        }

@@ -1,0 +1,210 @@
+"""Tests for skipping, probing and failing over from instances that are down, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import grpc
+import pytest
+
+from kvstore.client.registry import (
+    HEALTHY,
+    OutlierPolicy,
+    Outliers,
+    RetryBudget,
+    RetryPolicy,
+)
+from kvstore.client.registry.failures import status_of
+from kvstore.client.registry.limits import FAILOVER_SENDS_MAX, PROBE_INTERVAL_MAX_S
+from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
+from kvstore.pb import mesh_pb2
+from tests.unit.client.registry.test_channels import Clock, instance, set_instances
+from tests.unit.client.registry.test_resilience import ResponseError, Rpc
+
+REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")
+RESET = ConnectionResetError()
+LOST = Rpc(grpc.StatusCode.UNAVAILABLE, "recvmsg:Connection reset by peer")
+
+
+class Service:
+    """Instances that respond after `latency_s`, or as `faults` says: an error, or "hang"."""
+
+    def __init__(self, count: int, **options: Any) -> None:
+        self.clock = Clock()
+        self.ids = [f"{number:02}" for number in range(count)]
+        made = ResolverOptions.make(clock=self.clock, random=lambda: 0.0, **options)
+        self.resolver = ResolverBase("default", "s", HEALTHY, made)
+        set_instances(self.resolver, *map(instance, self.ids))
+        self.faults: dict[str, Any] = {}
+        self.latency_s = 0.01
+        self.attempts: Counter[str] = Counter()
+
+    def kill_all_but_last(self, fault: Any) -> None:
+        self.faults = dict.fromkeys(self.ids[:-1], fault)
+
+    def call(self, *, idempotent: bool = True, cancel_after_s: float = math.inf) -> bool:
+        """Returns whether the call succeeds. Each attempt has a timeout of five seconds."""
+        plan = self.resolver._plan("", None, idempotent)
+        cancel_at = self.clock.now + cancel_after_s
+        while True:
+            attempt = plan.begin()
+            self.attempts[attempt.instance.id] += 1
+            error = self.faults.get(attempt.instance.id)
+            end = self.clock.now + (math.inf if error == "hang" else self.latency_s)
+            self.clock.now = min(end, attempt.deadline, self.clock.now + 5, cancel_at)
+            if self.clock.now == cancel_at:
+                plan.done(attempt, asyncio.CancelledError())
+                return False
+            error = TimeoutError() if self.clock.now < end else error
+            plan.done(attempt, error)
+            if error is None or plan.backoff_s(error) is None:
+                return error is None
+
+    def failures(self, calls: int, **options: Any) -> int:
+        return sum(not self.call(**options) for _ in range(calls))
+
+
+@pytest.mark.parametrize("fault", [REFUSED, RESET, LOST, "hang"], ids=repr)
+@pytest.mark.parametrize("count", [3, 10])
+def test_no_call_fails_and_instances_return(count: int, fault: Any) -> None:
+    service = Service(count)
+    service.kill_all_but_last(fault)
+    assert service.failures(3000) == 0
+    assert service.attempts.total() < 3000 + 30 * count
+    service.faults = {}
+    service.clock.now += PROBE_INTERVAL_MAX_S * (count - 1 if fault == "hang" else 1)
+    service.failures(count)
+    service.attempts.clear()
+    service.failures(10 * count)
+    assert service.attempts == dict.fromkeys(service.ids, 10)
+
+
+def test_instances_that_report_being_unavailable_are_skipped() -> None:
+    service = Service(3)
+    service.kill_all_but_last(ResponseError(503))
+    assert service.failures(1000) == 0
+
+
+def test_calls_in_flight_during_a_crash_exceed_the_budget() -> None:
+    service = Service(2)
+    plans = [service.resolver._plan("", None, True) for _ in range(400)]
+    attempts = [each.begin() for each in plans]
+    service.clock.now += 1
+    assert service.failures(2) == 0
+    for plan, attempt in zip(plans, attempts, strict=True):
+        if attempt.instance.id == "00":
+            plan.done(attempt, RESET)
+            assert plan.backoff_s(RESET) is not None
+
+
+def test_cancellation_reveals_a_hung_instance_and_probes_fit_the_callers_timeout() -> None:
+    service = Service(3)
+    service.kill_all_but_last("hang")
+    assert service.failures(5000, cancel_after_s=0.5) == 2
+    assert service.attempts["00"] > 5
+
+
+def test_early_cancellation_reveals_nothing() -> None:
+    service = Service(3)
+    service.latency_s = 0.3
+    service.call()
+    service.call(cancel_after_s=0.1)
+    service.attempts.clear()
+    service.failures(3)
+    assert service.attempts == dict.fromkeys(service.ids, 1)
+
+
+def test_slow_instance_returns_after_an_unusually_short_timeout() -> None:
+    service = Service(2)
+    service.latency_s = 2.0
+    service.call(cancel_after_s=0.05)
+    assert service.failures(10) == 0
+    assert service.attempts["00"] >= 4
+
+
+def test_unsafe_calls_probe_only_if_no_safe_one_does() -> None:
+    service = Service(2)
+    service.kill_all_but_last("hang")
+    service.call()
+    assert sum(not service.call(idempotent=n % 3 == 0) for n in range(3000)) == 0
+    service.faults = {}
+    service.attempts.clear()
+    assert service.failures(2500, idempotent=False) == 0
+    assert service.attempts["00"] > 100
+
+
+def test_instance_that_registers_again_is_used_at_once() -> None:
+    service = Service(2)
+    service.kill_all_but_last("hang")
+    service.call()
+    set_instances(service.resolver, instance("00", created=9), instance("01"))
+    assert {service.resolver.pick().id for _ in range(2)} == {"00", "01"}
+
+
+@pytest.mark.parametrize("fault", [RESET, "hang", ResponseError(503)], ids=repr)
+def test_outage_of_all_instances_causes_no_retry_storm(fault: Any) -> None:
+    service = Service(20, retry=RetryPolicy(attempt_s=0.02))
+    service.faults = dict.fromkeys(service.ids, fault)
+    service.call()
+    assert service.attempts.total() <= FAILOVER_SENDS_MAX
+    assert service.failures(1000) == 1000
+    assert service.attempts.total() < 1400
+
+
+def test_slow_request_does_not_condemn_an_instance_that_serves_others() -> None:
+    service = Service(2)
+    plan = service.resolver._plan("", None, True)
+    attempt = plan.begin()
+    service.failures(100)
+    plan.done(attempt, TimeoutError())
+    assert {service.resolver.pick().id for _ in range(2)} == {"00", "01"}
+
+
+def test_explicit_settings_keep_their_meaning() -> None:
+    for options, attempts in [
+        ({"retry": RetryPolicy(attempts=3)}, 3),
+        ({"retry": RetryPolicy(attempt_s=1)}, 6),
+        ({"budget": RetryBudget(0, reserve=1, least_per_s=0)}, 2),
+    ]:
+        service = Service(6, **options)
+        service.kill_all_but_last(REFUSED)
+        service.call()
+        assert service.attempts.total() == attempts, options
+    service = Service(3, outliers=Outliers(OutlierPolicy(max_ejected_percent=0)))
+    service.kill_all_but_last(REFUSED)
+    assert service.failures(300) == 0
+    assert service.attempts == dict.fromkeys(service.ids, 300)
+
+
+@pytest.mark.parametrize("outliers", [None, mesh_pb2.Outliers()])
+def test_mesh_policy_skips_instances_unless_it_configures_outlier_detection(outliers) -> None:
+    service = Service(3)
+    service.resolver._apply_policy(mesh_pb2.CallPolicy(attempts=3, outliers=outliers))
+    service.kill_all_but_last(REFUSED)
+    assert service.failures(300) == 0
+    assert (service.attempts["00"] < 10) == (outliers is None)
+
+
+def test_retries_avoid_instances_that_have_just_failed() -> None:
+    service = Service(5, retry=RetryPolicy(attempts=3))
+    service.kill_all_but_last(REFUSED)
+    assert service.failures(1000) == 1
+
+
+def test_share_of_a_dead_version_goes_to_the_others() -> None:
+    service = Service(2)
+    set_instances(service.resolver, replace(instance("00"), version="v2"), instance("01"))
+    shares = [{"labels": {"version": "v2"}, "weight": 90}, {"labels": {"app": "s"}, "weight": 10}]
+    service.resolver._apply_policy(mesh_pb2.CallPolicy(attempts=3, shares=shares))
+    service.kill_all_but_last(REFUSED)
+    assert service.failures(100) == 0
+
+
+def test_grpc_server_that_reports_overload_has_responded() -> None:
+    assert status_of(Rpc(grpc.StatusCode.UNAVAILABLE, "too busy")) == 503
+    assert status_of(Rpc(grpc.StatusCode.DEADLINE_EXCEEDED)) is None
