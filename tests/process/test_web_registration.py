@@ -15,6 +15,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.integrations import asgi, wsgi
 from kvstore.testing import TemporaryCluster
+from tests.support.builds import on_path
+from tests.support.third_party import libraries
 from tests.support.time_limits import until, within_s
 from tests.support.web_servers import WebServer
 
@@ -122,6 +124,40 @@ def test_registers_after_startup_and_serves_during_the_drain(
             while time.monotonic() < end:
                 worker(server)
                 time.sleep(0.05)
+        server.wait()
+        assert ports(client) == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"uvicorn {APPS}:routed_app",
+        *(
+            pytest.param(f"{server} {APPS}:channels_app", marks=slow)
+            for server in (
+                "daphne",
+                "uvicorn",
+                "uvicorn --lifespan=off",
+                "uvicorn --workers=2",
+                "gunicorn -k uvicorn.workers.UvicornWorker",
+                "gunicorn -k uvicorn.workers.UvicornWorker --preload",
+            )
+        ),
+    ],
+)
+def test_registers_behind_a_protocol_router(command, cluster, client, tmp_path) -> None:
+    variables = {"OPTIONS": '{"drain": 30}'}
+    if "channels" in command:
+        packages = libraries("channels", "channels==4.3.2", "daphne==4.2.3")
+        variables["PYTHONPATH"] = os.pathsep.join([*on_path().values(), str(packages)])
+    with WebServer(command, tmp_path, cluster.endpoints, **variables) as server:
+        until(lambda: ports(client) == [server.port], "registration without a request")
+        with client.registry.watch("web", subscriber="slow") as watch:
+            next(watch)
+            watch._reader._acknowledges = False  # the drain lasts until this watch is closed
+            server.process.terminate()
+            until(lambda: ports(client) == [], "deregistration")
+            worker(server)
         server.wait()
         assert ports(client) == []
 

@@ -41,6 +41,31 @@ def plain_asgi():
     return asgi.RegistrationMiddleware(app, **OPTIONS)
 
 
+def routed():
+    """Passes on only HTTP, as the protocol router of Django Channels does."""
+    http = plain_asgi()
+    duplicate = plain_asgi()  # as if the module were loaded twice
+
+    async def app(scope, receive, send):
+        await {"http": http, "websocket": duplicate}[scope["type"]](scope, receive, send)
+
+    return app
+
+
+def channels():
+    from channels.routing import ProtocolTypeRouter
+
+    return ProtocolTypeRouter({"http": django_asgi()})
+
+
+def __getattr__(name):
+    """Creates `NAME_app` on import, which is before a server has installed its signal handlers."""
+    if not name.endswith("_app"):
+        raise AttributeError(name)
+    globals()[name] = globals()[name.removesuffix("_app")]()
+    return globals()[name]
+
+
 def flask():
     from flask import Flask
 

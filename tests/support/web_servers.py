@@ -26,6 +26,8 @@ class WebServer:
         address = f"--port={self.port} --no-access-log"
         if command.startswith("gunicorn"):
             address = f"--bind=127.0.0.1:{self.port}"
+        elif command.startswith("daphne"):
+            address = f"--port={self.port}"
         self._command = [sys.executable, "-m", *command.split(), *address.split()]
         # Keep the lock files and gunicorn's control socket out of shared directories.
         folders = dict.fromkeys(("TMPDIR", "HOME", "XDG_RUNTIME_DIR"), str(directory))

@@ -9,6 +9,7 @@ from kvstore.integrations.serving.options import RegistrationOptions, check_opti
 from kvstore.integrations.serving.servers import (
     after_gunicorn_worker_init,
     find_server,
+    on_asgi_server_start,
     sigterm_owner,
 )
 from kvstore.integrations.serving.worker import WorkerRegistration
@@ -16,6 +17,9 @@ from kvstore.integrations.serving.worker import WorkerRegistration
 __all__ = ("Registrar",)
 
 logger = logging.getLogger("kvstore.integrations")
+
+_started: list[object] = []
+"""Prevents duplicates if a module is loaded twice, as by `uvicorn.run("main:app")` in main.py."""
 
 
 class Registrar:
@@ -27,6 +31,7 @@ class Registrar:
         self._options = options
         self._settled = False
         if not self.attach():
+            on_asgi_server_start(self.attach)
             # With `gunicorn --preload`, this is the supervisor.
             os.register_at_fork(after_in_child=lambda: after_gunicorn_worker_init(self.attach))
 
@@ -39,8 +44,11 @@ class Registrar:
         server = owner.server if isinstance(owner, WorkerRegistration) else find_server()
         if server is None:
             return False
+        registration = (server, self._service, self._options)
         try:
-            WorkerRegistration(server, self._service, self._options).start()
+            if registration not in _started:
+                WorkerRegistration(*registration).start()
+                _started.append(registration)
         except ValueError:  # signal handlers can be installed only in the main thread
             return False
         self._settled = True
@@ -51,7 +59,7 @@ class Registrar:
         if not self.attach():
             self._settled = True
             logger.warning(
-                "service %s is not registered: found no uvicorn server or gunicorn WSGI worker in "
-                "this process; for other servers, use `kvstore agent run`",
+                "service %s is not registered: found no uvicorn or Daphne server or gunicorn WSGI "
+                "worker in this process; for other servers, use `kvstore agent run`",
                 self._service,
             )

@@ -1,6 +1,6 @@
-"""Finds the uvicorn or gunicorn worker that runs in this process.
+"""Finds the uvicorn, gunicorn or Daphne worker that runs in this process.
 
-Neither WSGI nor ASGI tells an application when the server listens or is about to stop. Both servers
+Neither WSGI nor ASGI tells an application when the server listens or is about to stop. The servers
 install a method as their SIGTERM handler, so the handler leads to the server object. A management
 command, a test or a task queue that imports the application has no such handler.
 """
@@ -10,12 +10,21 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
-__all__ = ("Server", "after_gunicorn_worker_init", "find_server", "parent_holds", "sigterm_owner")
+__all__ = (
+    "Server",
+    "after_gunicorn_worker_init",
+    "find_server",
+    "on_asgi_server_start",
+    "parent_holds",
+    "sigterm_owner",
+)
 
 
 class Server(Protocol):
@@ -66,6 +75,27 @@ class _Gunicorn:
         return list(self._worker.sockets)
 
 
+class _Daphne:
+    graceful_signals: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
+
+    def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
+        self._sockets = [
+            each.socket
+            for each in reactor.getReaders()
+            if _is_a(each, "twisted.internet.tcp", "Port")
+        ]
+
+    def ready(self) -> bool:
+        return bool(self._sockets)  # Daphne listens before it starts the reactor
+
+    def stopping(self) -> bool:
+        return not self._reactor.running
+
+    def sockets(self) -> list[Any]:
+        return self._sockets
+
+
 def sigterm_owner() -> Any:
     """Returns the object whose method handles SIGTERM, or None."""
     return getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
@@ -82,7 +112,43 @@ def find_server() -> Server | None:
         return _Uvicorn(owner)
     if _is_a(owner, "gunicorn.workers.base", "Worker"):
         return _Gunicorn(owner)
+    if owner is not None and owner is _daphne_reactor():
+        return _Daphne(owner)
     return None
+
+
+def _daphne_reactor() -> Any:
+    """Returns Daphne's reactor if it is loaded, except for Django's development server."""
+    if "daphne.management.commands.runserver" in sys.modules:
+        return None
+    return getattr(sys.modules.get("daphne.server"), "reactor", None)
+
+
+def on_asgi_server_start(callback: Callable[[], object]) -> None:
+    """Calls the method `callback` if uvicorn or Daphne later starts in this process.
+
+    They can load the application before they install their signal handlers. The lifespan is no
+    substitute: Daphne has none, and a router may not pass it on.
+    """
+    if reactor := _daphne_reactor():
+        reactor.callWhenRunning(callback)
+    if server := getattr(sys.modules.get("uvicorn.server"), "Server", None):
+        _uvicorn_callbacks(server).append(weakref.WeakMethod(callback))
+
+
+@cache
+def _uvicorn_callbacks(server: Any) -> list[weakref.WeakMethod[Callable[[], object]]]:
+    """Returns a list of methods to call at startup. uvicorn has no hook, so this adds one."""
+    callbacks: list[weakref.WeakMethod[Callable[[], object]]] = []
+    startup = server.startup
+
+    async def startup_with_callbacks(*args: Any, **kwargs: Any) -> None:
+        for callback in filter(None, [each() for each in callbacks]):
+            callback()
+        await startup(*args, **kwargs)
+
+    server.startup = startup_with_callbacks
+    return callbacks
 
 
 def after_gunicorn_worker_init(callback: Callable[[], object]) -> None:
