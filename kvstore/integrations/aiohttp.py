@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AsyncExitStack
 from typing import Self, Unpack
 
 import aiohttp
@@ -26,7 +25,7 @@ class ServiceMiddleware:
 
     Args:
         client: A kvstore client, or a function that creates one. The middleware calls the function
-            on first use in each process, and closes the client that it returns.
+            on first use in each process and event loop, and closes the client that it returns.
         **options: See `DiscoveryOptions`.
     """
 
@@ -39,9 +38,11 @@ class ServiceMiddleware:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = request.url
         try:
-            route = self._router.route(url.scheme, url.raw_host or "", url.port)
-            if route is not None:
-                return await _send_to_service(route, request, handler)
+            async with self._router.request_async(
+                url.scheme, url.raw_host or "", url.port
+            ) as route:
+                if route is not None:
+                    return await _send_to_service(route, request, handler)
         except UnavailableError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
         except DeadlineError as error:
@@ -50,10 +51,7 @@ class ServiceMiddleware:
 
     async def close(self) -> None:
         """Stops watching the services."""
-        _, resources = self._router.detach()
-        async with AsyncExitStack() as stack:
-            for each in reversed(resources):
-                stack.push_async_callback(each.close)
+        await self._router.close_async()
 
     async def __aenter__(self) -> Self:
         return self
@@ -73,6 +71,7 @@ async def _send_to_service(
         request.headers,
         replayable=replayable,
         classify=_classify,
+        path=url.path,
     )
 
     async def send(address: str, port: int) -> tuple[ClientResponse, int]:

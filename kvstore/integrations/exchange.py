@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.registry import Failure, Instance, NoInstanceError, deadline, timeout_s
-from kvstore.client.registry.failures import ClassifiedError
+from kvstore.client.registry.failures import UNAVAILABLE_STATUSES, ClassifiedError
 from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.integrations.services import Route
 
@@ -15,7 +15,6 @@ __all__ = ("IDEMPOTENT_METHODS", "Exchange", "shortest")
 ResponseT = TypeVar("ResponseT")
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
-_RETRY_STATUSES = frozenset({502, 503, 504})
 
 
 def shortest(*timeouts: float | None) -> float | None:
@@ -27,11 +26,17 @@ class _AttemptError(ClassifiedError):
     """Carries a library's exception, or reports a 5xx response, through the resolver."""
 
     def __init__(
-        self, message: str, failure: Failure, *, retry: bool, error: Exception | None = None
+        self,
+        message: str,
+        failure: Failure,
+        status: int | None = None,
+        *,
+        retry: bool,
+        error: Exception | None = None,
     ) -> None:
-        super().__init__(message, failure)
+        super().__init__(message, failure, status)
         self.retry = retry
-        self.error = error
+        self.reason = error
 
 
 class Exchange(Generic[ResponseT]):
@@ -44,6 +49,7 @@ class Exchange(Generic[ResponseT]):
         replayable: Whether the body can be sent more than once.
         classify: Function that classifies the library's exceptions.
         connect_timeout: The library's connect timeout, which also limits the wait for the registry.
+        path: The URL's path, which selects the default circuit breaker.
     """
 
     def __init__(
@@ -55,8 +61,10 @@ class Exchange(Generic[ResponseT]):
         replayable: bool,
         classify: Callable[[Exception], Failure],
         connect_timeout: float | None = None,
+        path: str = "/",
     ) -> None:
         self._route = route
+        self._path = path
         self._classify = classify
         self._ready_timeout_s = shortest(connect_timeout, READY_TIMEOUT_S)
         self._repeatable = replayable and (
@@ -69,7 +77,6 @@ class Exchange(Generic[ResponseT]):
             "idempotent": self._repeatable,
             "retry": service.retry,
             "retry_if": self._may_retry,
-            "breaker": route.breaker,
             "bulkhead": service.bulkhead,
             "limiter": service.limiter,
         }
@@ -111,7 +118,9 @@ class Exchange(Generic[ResponseT]):
             with deadline(self._route.service.timeout):
                 if not resolver.ready:
                     resolver.wait_ready(timeout_s(self._ready_timeout_s))
-                result: ResponseT = resolver.call(attempt, **self._call_options)
+                result: ResponseT = resolver.call(
+                    attempt, breaker=self._route.breaker_for(self._path), **self._call_options
+                )
                 return result
         except (_AttemptError, NoInstanceError) as error:
             if self._failed:
@@ -144,7 +153,9 @@ class Exchange(Generic[ResponseT]):
             with deadline(self._route.service.timeout):
                 if not resolver.ready:
                     await resolver.wait_ready(timeout_s(self._ready_timeout_s))
-                result: ResponseT = await resolver.call(attempt, **self._call_options)
+                result: ResponseT = await resolver.call(
+                    attempt, breaker=self._route.breaker_for(self._path), **self._call_options
+                )
                 return result
         except (_AttemptError, NoInstanceError) as error:
             if self._failed:
@@ -175,7 +186,9 @@ class Exchange(Generic[ResponseT]):
         if status < 500:
             return response
         self._failed.append(response)
-        raise _AttemptError(f"HTTP {status}", Failure.INSTANCE, retry=status in _RETRY_STATUSES)
+        raise _AttemptError(
+            f"HTTP {status}", Failure.INSTANCE, status, retry=status in UNAVAILABLE_STATUSES
+        )
 
     def _may_retry(self, error: Exception) -> bool:
         if isinstance(error, _AttemptError):
@@ -184,4 +197,4 @@ class Exchange(Generic[ResponseT]):
 
 
 def _unwrap(error: Exception) -> Exception:
-    return error.error if isinstance(error, _AttemptError) and error.error else error
+    return error.reason if isinstance(error, _AttemptError) and error.reason else error

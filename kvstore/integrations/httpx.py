@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, aclosing, closing, contextmanager
+from contextlib import aclosing, closing, contextmanager
 from typing import Any, Unpack, cast
 
 from kvstore.client import AsyncClient, Client, DeadlineError, UnavailableError
@@ -63,10 +63,14 @@ class ServiceTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
-        with _native_errors(request):
-            route = self._router.route(request.url.scheme, request.url.host, request.url.port)
-        if route is None:
-            return self._external._transport_for_url(request.url).handle_request(request)
+        with _native_errors(request), self._router.request(*_target(request)) as route:
+            if route is not None:
+                return self._send_to_service(route, request)
+        return self._external._transport_for_url(request.url).handle_request(request)
+
+    def _send_to_service(
+        self, route: Route[httpx.HTTPTransport], request: httpx.Request
+    ) -> httpx.Response:
         exchange = _exchange(request, route)
 
         def send(address: str, port: int) -> tuple[httpx.Response, int]:
@@ -82,20 +86,18 @@ class ServiceTransport(httpx.BaseTransport):
             timeouts["read"] = configured.get("read")  # the deadline does not cover other bodies
             return response, response.status_code
 
-        with _native_errors(request):
-            return exchange.run(send, httpx.Response.close)
+        return exchange.run(send, httpx.Response.close)
 
     def close(self) -> None:
         """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        with ExitStack() as stack:
-            for each in reversed([self._external, *pools, *resources]):
-                stack.callback(each.close)
+        with closing(self._external):
+            self._router.close()
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
     """A transport for `httpx.AsyncClient` under asyncio. It takes an `AsyncClient`, and otherwise
-    the same arguments as `ServiceTransport`."""
+    the same arguments as `ServiceTransport`. If `client` is a function, it is called once in each
+    event loop."""
 
     def __init__(
         self,
@@ -117,10 +119,14 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         with _native_errors(request):
-            route = self._router.route(request.url.scheme, request.url.host, request.url.port)
-        if route is None:
-            transport = self._external._transport_for_url(request.url)
-            return await transport.handle_async_request(request)
+            async with self._router.request_async(*_target(request)) as route:
+                if route is not None:
+                    return await self._send_to_service(route, request)
+        return await self._external._transport_for_url(request.url).handle_async_request(request)
+
+    async def _send_to_service(
+        self, route: Route[httpx.AsyncHTTPTransport], request: httpx.Request
+    ) -> httpx.Response:
         exchange = _exchange(request, route)
 
         async def send(address: str, port: int) -> tuple[httpx.Response, int]:
@@ -131,18 +137,12 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
                     response.stream = httpx.ByteStream(b"".join([each async for each in stream]))
             return response, response.status_code
 
-        with _native_errors(request):
-            return await exchange.run_async(send, httpx.Response.aclose)
+        return await exchange.run_async(send, httpx.Response.aclose)
 
     async def aclose(self) -> None:
         """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        async with AsyncExitStack() as stack:
-            for each in reversed(resources):
-                stack.push_async_callback(each.close)
-            for pool in pools:
-                stack.push_async_callback(pool.aclose)
-            await self._external.aclose()
+        async with aclosing(self._external):
+            await self._router.close_async()
 
 
 def _pool_settings(
@@ -154,6 +154,11 @@ def _pool_settings(
     return settings if limits is None else {**settings, "limits": limits}
 
 
+def _target(request: httpx.Request) -> tuple[str, str, int | None, float | None]:
+    url = request.url
+    return url.scheme, url.host, url.port, request.extensions.get("timeout", {}).get("connect")
+
+
 def _exchange(request: httpx.Request, route: Route[Any]) -> Exchange[httpx.Response]:
     return Exchange(
         route,
@@ -162,6 +167,7 @@ def _exchange(request: httpx.Request, route: Route[Any]) -> Exchange[httpx.Respo
         replayable=isinstance(request.stream, httpx.ByteStream),
         classify=_classify,
         connect_timeout=request.extensions.get("timeout", {}).get("connect"),
+        path=request.url.path,
     )
 
 

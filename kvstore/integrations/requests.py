@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from typing import Any, NoReturn, Unpack
 from urllib.parse import urlsplit
 
@@ -70,10 +69,13 @@ class ServiceAdapter(HTTPAdapter):
     ) -> requests.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = urlsplit(request.url or "")
+        limits = _timeout_of(timeout)
         try:
-            route = self._router.route(url.scheme, url.hostname or "", url.port)
-            if route is not None:
-                return self._send_to_service(route, request, _timeout_of(timeout), verify, cert)
+            with self._router.request(
+                url.scheme, url.hostname or "", url.port, limits["connect"]
+            ) as route:
+                if route is not None:
+                    return self._send_to_service(route, request, limits, verify, cert)
         except UnavailableError as error:
             raise requests.ConnectionError(str(error), request=request) from error
         except DeadlineError as error:
@@ -81,12 +83,12 @@ class ServiceAdapter(HTTPAdapter):
         return super().send(request, stream, timeout, verify, cert, proxies)
 
     def close(self) -> None:
-        """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        with ExitStack() as stack:
-            for each in reversed([*pools, *resources]):
-                stack.callback(each.close)
-            super().close()
+        """Closes all connections and stops watching the services.
+
+        Every session calls this, so requests in flight finish first, and later ones start again.
+        """
+        super().close()
+        self._router.close()
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("cannot pickle a ServiceAdapter; create one in each process")
@@ -131,6 +133,7 @@ class ServiceAdapter(HTTPAdapter):
             replayable=isinstance(request.body, bytes | bytearray | str | None),
             classify=_classify,
             connect_timeout=shortest(timeout["connect"], timeout.get("total")),
+            path=url.path,
         )
         # Redirects, cookies and auth must see the original URL and this adapter.
         response = self.build_response(request, exchange.run(send, requests.Response.close).raw)

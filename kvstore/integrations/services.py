@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypedDict, TypeVar
 
-from kvstore.client import AsyncClient, Client, KvError
+from kvstore.client import AsyncClient, Client, DeadlineError
 from kvstore.client.registry import (
     Balancer,
     Bulkhead,
     CircuitBreaker,
-    Failure,
+    Health,
     NoInstanceError,
     Outliers,
     RateLimiter,
     RetryPolicy,
     Selection,
+    timeout_s,
 )
-from kvstore.client.registry.failures import judge
+from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY
+from kvstore.integrations.breakers import DefaultBreakers
+from kvstore.model.foreign_names import label_of
 from kvstore.model.names import check_label
 
 __all__ = ("SERVICES_MAX", "DiscoveryOptions", "Route", "Router", "Service")
@@ -33,7 +38,7 @@ SERVICES_MAX = 256
 """The maximum number of unlisted services that one transport watches."""
 
 _DEFAULT_PORTS = {"http": 80, "https": 443, "ws": 80, "wss": 443}
-_SHORT_NAME = re.compile(r"(?!localhost$|\d+$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_SHORT_NAME = re.compile(r"(?!localhost$|\d+$)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _HOST_AND_PORT = re.compile(r"[a-z0-9_.-]+(:[1-9][0-9]*)?")
 
 
@@ -45,7 +50,7 @@ class Service:
     """
 
     name: str = ""
-    """The registered name. Defaults to the host name."""
+    """The registered name. Defaults to the host name. Underscores stand for hyphens."""
     namespace: str | None = None
     """The namespace. Defaults to the transport's."""
     port: str = ""
@@ -59,13 +64,13 @@ class Service:
     hash_header: str = ""
     """The request header whose value is the key for consistent hashing."""
     outliers: Outliers | None = None
-    """Outlier detection. Defaults to `Outliers()`."""
+    """Outlier detection. Defaults to `Outliers()`, and to skipping instances that are down."""
     retry: RetryPolicy | None = None
     """The retry policy. Defaults to the transport's."""
     timeout: float | None = None
     """Seconds until the response headers, including retries. Defaults to the transport's."""
     breaker: CircuitBreaker | bool = True
-    """A circuit breaker, True for one with default settings, or False for none."""
+    """A circuit breaker, True for the default breakers, or False for none."""
     bulkhead: Bulkhead | None = None
     """A limit on the requests that are waiting for response headers."""
     limiter: RateLimiter | None = None
@@ -79,13 +84,14 @@ class DiscoveryOptions(TypedDict, total=False):
     """Services by `host` or `host:port`."""
     only_listed: bool
     """Whether only the hosts in `services` are services. By default, so is every host name without
-    a dot or a port, except `localhost`."""
+    a dot or a port, except `localhost`. A name with an underscore is a service only while it has
+    registered instances."""
     namespace: str
     """The namespace of the services. Defaults to `default`."""
     caller: str | None
     """The name of the calling service, or "" for any caller. If set, mesh policies apply."""
     retry: RetryPolicy | None
-    """The retry policy. Defaults to three attempts. With `caller`, it overrides the mesh policy."""
+    """The retry policy. Defaults to `RetryPolicy()`. If set, it overrides the mesh policy."""
     timeout: float | None
     """Seconds until the response headers, including retries. By default, there is no limit."""
 
@@ -97,18 +103,56 @@ class Route(NamedTuple, Generic[PoolT]):
     resolver: Any
     """A `Resolver` or an `AsyncResolver`, according to the client."""
     breaker: CircuitBreaker | None
+    """The breaker that the service's settings provide."""
     pool: PoolT
+    default_breakers: DefaultBreakers | None = None
+    optional: bool = False
+    """Whether the host is left to DNS while the service has no registered instance."""
+
+    def breaker_for(self, path: str) -> CircuitBreaker | None:
+        """Returns the breaker for a request to `path`."""
+        self.resolver._current_liveness()
+        return self.default_breakers.for_path(path) if self.default_breakers else self.breaker
 
 
 @dataclass(slots=True)
-class _ProcessState(Generic[PoolT]):
-    lock: threading.Lock = field(default_factory=threading.Lock)
+class _Scope(Generic[PoolT]):
+    """The routes of one process, or of one event loop in it."""
+
+    lock: threading.RLock = field(default_factory=threading.RLock)
     routes: dict[str, Route[PoolT]] = field(default_factory=dict)
     own_client: Any = None
+    requests: int = 0
+    """The number of requests in flight."""
+    closing: bool = False
+    """Whether to close the routes when the last request in flight has finished."""
+    closer: asyncio.Task[None] | None = None
+
+    def begin(self) -> Self:
+        with self.lock:
+            self.requests += 1
+            self.closing = False
+            return self
+
+    def end(self, *, close: bool = False) -> list[Any]:
+        """Ends a request or, with `close`, the use of the scope. Returns what is to be closed."""
+        with self.lock:
+            self.requests -= not close
+            self.closing |= close
+            if self.requests or not self.closing:
+                return []
+            pools, resources = self.detach()
+            return [each for each in pools if each is not None] + resources
+
+    def detach(self) -> tuple[list[PoolT], list[Any]]:
+        with self.lock:
+            routes, self.routes = list(self.routes.values()), {}
+            clients, self.own_client = [self.own_client] if self.own_client else [], None
+        return [each.pool for each in routes], [each.resolver for each in routes] + clients
 
 
 class Router(Generic[PoolT]):
-    """Maps URLs to routes, which it creates on first use. Thread-safe, and does no I/O."""
+    """Maps URLs to routes, which it creates on first use. Thread-safe."""
 
     def __init__(
         self,
@@ -136,7 +180,11 @@ class Router(Generic[PoolT]):
             for host, service in services.items()
         }
         # A forked child must neither use nor close its parent's connections and locks.
-        self._by_pid: dict[int, _ProcessState[PoolT]] = {}
+        # Likewise, each event loop needs its own.
+        self._scopes: dict[tuple[int, asyncio.AbstractEventLoop | None], _Scope[PoolT]] = {}
+        self._scope_per_loop = client_type is AsyncClient and callable(client)
+        self._breakers: dict[tuple[int, str], DefaultBreakers] = {}
+        """By process and host. They outlive the routes, along with the state of the instances."""
 
     def route(self, scheme: str, host: str, port: int | None) -> Route[PoolT] | None:
         """Returns the route for a URL, or None if the URL does not name a service.
@@ -144,6 +192,10 @@ class Router(Generic[PoolT]):
         Raises:
             NoInstanceError: The service would exceed `SERVICES_MAX`.
         """
+        route = self._find(scheme, host, port)
+        return None if route and route.optional and not route.resolver.instances() else route
+
+    def _find(self, scheme: str, host: str, port: int | None) -> Route[PoolT] | None:
         if scheme not in _DEFAULT_PORTS:
             return None
         key = host if port in (None, _DEFAULT_PORTS[scheme]) else f"{host}:{port}"
@@ -151,39 +203,90 @@ class Router(Generic[PoolT]):
             self._options.get("only_listed") or not _SHORT_NAME.fullmatch(key)
         ):
             return None
-        pid = os.getpid()
-        state = self._by_pid.get(pid) or self._by_pid.setdefault(pid, _ProcessState())
-        if route := state.routes.get(key):
-            return route
-        with state.lock:
-            if key not in state.routes:
-                state.routes[key] = self._create(key, state)
-            return state.routes[key]
+        scope = self._scope()
+        with scope.lock:
+            if key not in scope.routes:
+                scope.routes[key] = self._create(key, scope)
+            return scope.routes[key]
+
+    @contextmanager
+    def request(
+        self, scheme: str, host: str, port: int | None, wait_s: float | None = None
+    ) -> Iterator[Route[PoolT] | None]:
+        """Like `route`, for the duration of a request, which `close` does not disturb.
+
+        If the result depends on the registry, waits for it, but not beyond `wait_s` seconds.
+        """
+        scope = self._scope().begin()
+        try:
+            if (route := self._find(scheme, host, port)) and _is_undecided(route):
+                with suppress(DeadlineError):
+                    route.resolver.wait_ready(
+                        timeout_s(min(wait_s or READY_TIMEOUT_S, READY_TIMEOUT_S))
+                    )
+            yield self.route(scheme, host, port)
+        finally:
+            _close(scope.end())
+
+    @asynccontextmanager
+    async def request_async(
+        self, scheme: str, host: str, port: int | None, wait_s: float | None = None
+    ) -> AsyncIterator[Route[PoolT] | None]:
+        """Like `request`."""
+        scope = self._scope().begin()
+        try:
+            if self._scope_per_loop and (scope.closer is None or scope.closer.done()):
+                scope.closer = asyncio.create_task(_close_with_loop(scope), name="kvstore-routes")
+            if (route := self._find(scheme, host, port)) and _is_undecided(route):
+                with suppress(DeadlineError):
+                    await route.resolver.wait_ready(
+                        timeout_s(min(wait_s or READY_TIMEOUT_S, READY_TIMEOUT_S))
+                    )
+            yield self.route(scheme, host, port)
+        finally:
+            await _close_async(scope.end())
+
+    def close(self) -> None:
+        """Closes the routes, as soon as no request is in flight. A later request reopens them."""
+        _close(self._scope().end(close=True))
+
+    async def close_async(self) -> None:
+        """Like `close`."""
+        scope = self._scope()
+        await _close_async(scope.end(close=True))
+        if closer := scope.closer:
+            closer.cancel()
+            await asyncio.wait([closer])
 
     def detach(self) -> tuple[list[PoolT], list[Any]]:
         """Discards this process's routes. Returns their pools, and the resolvers and client that
         the caller must close."""
-        state = self._by_pid.get(os.getpid()) or _ProcessState()
-        with state.lock:
-            routes, state.routes = list(state.routes.values()), {}
-            clients, state.own_client = [state.own_client] if state.own_client else [], None
-        return [each.pool for each in routes], [each.resolver for each in routes] + clients
+        return self._scope().detach()
 
-    def _create(self, key: str, state: _ProcessState[PoolT]) -> Route[PoolT]:
+    def _scope(self) -> _Scope[PoolT]:
+        pid = os.getpid()
+        key = (pid, asyncio.get_running_loop() if self._scope_per_loop else None)
+        if key not in self._scopes:
+            for other, loop in list(self._scopes):
+                if other == pid and loop and loop.is_closed():
+                    self._scopes.pop((pid, loop), None)
+        return self._scopes.get(key) or self._scopes.setdefault(key, _Scope())
+
+    def _create(self, key: str, scope: _Scope[PoolT]) -> Route[PoolT]:
         service = self._listed.get(key)
+        optional = service is None and "_" in key
         if service is None:
-            if len(state.routes.keys() - self._listed.keys()) >= SERVICES_MAX:
+            if len(scope.routes.keys() - self._listed.keys()) >= SERVICES_MAX:
                 raise NoInstanceError(
                     f"cannot watch more than {SERVICES_MAX} unlisted services; list {key!r} in "
                     "services="
                 )
-            service = self._with_defaults(key, Service())
+            # A service whose instances are all unhealthy still owns its name.
+            selection = Selection(health=Health.ALL) if optional else HEALTHY
+            service = self._with_defaults(key, Service(selection=selection))
         client = self._client
         if callable(client):
-            client = state.own_client = state.own_client or self._check_client(client())
-        breaker = service.breaker
-        if breaker is True:
-            breaker = CircuitBreaker(f"{service.namespace}/{service.name}", judge=_judge_service)
+            client = scope.own_client = scope.own_client or self._check_client(client())
         pool = self._make_pool(service)
         resolver = client.registry.resolver(
             service.name,
@@ -193,7 +296,14 @@ class Router(Generic[PoolT]):
             outliers=service.outliers,
             caller=self._options.get("caller"),
         )
-        return Route(service, resolver, breaker or None, pool)
+        breakers = self._breakers.setdefault(
+            (os.getpid(), key),
+            DefaultBreakers(f"{service.namespace}/{service.name}", resolver._liveness),
+        )
+        resolver._liveness = breakers.liveness
+        if service.breaker is True:
+            return Route(service, resolver, None, pool, breakers, optional)
+        return Route(service, resolver, service.breaker or None, pool)
 
     def _with_defaults(self, key: str, service: Service) -> Service:
         if not _HOST_AND_PORT.fullmatch(key):
@@ -206,9 +316,10 @@ class Router(Generic[PoolT]):
                 f"cannot set balancer or outliers for {key!r}, because with caller=, mesh policies "
                 "configure them"
             )
+        name = service.name or host
         return replace(
             service,
-            name=check_label(service.name or host, "service"),
+            name=check_label(label_of(name) if "_" in name else name, "service"),
             namespace=check_label(service.namespace or self._namespace, "namespace"),
             server_name=service.server_name or host,
             retry=service.retry or self._options.get("retry"),
@@ -224,6 +335,25 @@ class Router(Generic[PoolT]):
         return client
 
 
-def _judge_service(error: BaseException) -> Failure:
-    """Ignores a lack of instances, so that a service is usable as soon as one registers."""
-    return Failure.CALLER if isinstance(error, KvError) else judge(error)
+def _is_undecided(route: Route[Any]) -> bool:
+    """An unreachable registry must not delay every request to a host that DNS may know."""
+    return route.optional and not route.resolver.ready and not route.resolver.last_error
+
+
+def _close(resources: list[Any]) -> None:
+    with ExitStack() as stack:
+        for each in reversed(resources):
+            stack.callback(each.close)
+
+
+async def _close_async(resources: list[Any]) -> None:
+    async with AsyncExitStack() as stack:
+        for each in reversed(resources):
+            stack.push_async_callback(getattr(each, "aclose", None) or each.close)
+
+
+async def _close_with_loop(scope: _Scope[Any]) -> None:
+    """Waits to be canceled, as `asyncio.run` does before it closes its event loop."""
+    with suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    await _close_async(scope.end(close=True))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import struct
 import threading
 from contextlib import suppress
 from email.message import Message
@@ -21,16 +22,20 @@ class Received(NamedTuple):
 
 
 class Backend(ThreadingHTTPServer):
-    """Responds according to `behavior`: a status, "drop", "hang", "endless 503", "no body" or
-    "slow body"."""
+    """Responds according to `behavior`: a status, "drop", "reset", "hang", "endless 503", "no body"
+    or "slow body". The path /status/N overrides it."""
 
     request_queue_size = 64
 
     def __init__(
-        self, behavior: int | str = 200, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
+        self,
+        behavior: int | str = 200,
+        host: str = "127.0.0.1",
+        tls: ssl.SSLContext | None = None,
+        port: int = 0,
     ) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        super().__init__((host, 0), _Handler)
+        super().__init__((host, port), _Handler)
         self.behavior = behavior
         self.tls = tls
         self.received: list[Received] = []
@@ -40,6 +45,7 @@ class Backend(ThreadingHTTPServer):
         self._thread.start()
 
     def server_bind(self) -> None:
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.socket.bind(self.server_address)  # without the base class's reverse lookup
         self.host, self.port = self.socket.getsockname()[:2]
 
@@ -74,7 +80,11 @@ class _Handler(BaseHTTPRequestHandler):
     def respond(self) -> None:
         behavior = self.server.behavior
         self.server.received.append(Received(self.command, self.path, self.headers, self.body()))
-        if behavior in ("drop", "hang"):
+        if self.path.startswith("/status/"):
+            behavior = int(self.path.removeprefix("/status/"))
+        if behavior == "reset":
+            self.request.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        if behavior in ("drop", "reset", "hang"):
             self.close_connection = True
             if behavior == "hang":
                 self.rfile.read()

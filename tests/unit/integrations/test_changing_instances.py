@@ -1,0 +1,366 @@
+"""Counts failed and misplaced requests while instances die, return and are added."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+
+import aiohttp
+import grpc
+import httpx
+import pytest
+import requests
+
+from kvstore.client import AsyncClient, Client, ClientClosedError
+from kvstore.client.registry import CircuitBreaker, RetryPolicy, Status, liveness
+from kvstore.integrations import breakers
+from kvstore.integrations.aiohttp import ServiceMiddleware
+from kvstore.integrations.httpx import AsyncServiceTransport
+from kvstore.integrations.requests import ServiceAdapter
+from kvstore.integrations.services import Service
+from tests.support.time_limits import until, within_s
+from tests.unit.integrations.http_backends import Backend
+from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
+from tests.unit.integrations.test_http_clients import (
+    FAST,
+    URL,
+    Site,
+    every_library,
+    registry,
+    site,
+    succeeds,
+)
+
+__all__ = ("registry", "site")
+
+LIBRARIES = (Httpx, AsyncHttpx, Requests, Aiohttp)
+DEATHS = ("refuse", "reset", "hang", "black hole")
+
+
+@contextmanager
+def dead(site: Site, backends: list[Backend], index: int, death: str) -> Iterator[None]:
+    """Makes an instance fail, and then brings it back without telling the registry."""
+    backend = backends[index]
+    if death in ("reset", "hang"):
+        backend.behavior = death
+        yield
+        backend.behavior = 200
+        return
+    backend.stop()
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.socket())
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((backend.host, backend.port))
+        if death == "black hole":  # the kernel drops SYNs while the accept queue is full
+            listener.listen(0)
+            for _ in range(3):
+                filler = stack.enter_context(socket.socket())
+                filler.setblocking(False)
+                filler.connect_ex((backend.host, backend.port))
+        yield
+    backends[index] = site.backend(port=backend.port)
+    backends[index].received[:0] = backend.received
+
+
+class Traffic:
+    """Sends GETs and numbered POSTs through one library until it is stopped."""
+
+    def __init__(self, caller, numbers: Iterator[int]) -> None:
+        self.caller, self.numbers = caller, numbers
+        self.served_by: list[int] = []
+        self.failed_gets: list[object] = []
+        self.failed_posts = 0
+        self.stopped = threading.Event()
+        self.timeout = timeout = within_s(0.1)
+        if isinstance(caller, Aiohttp):
+            self.timeout = aiohttp.ClientTimeout(sock_connect=timeout, sock_read=timeout)
+
+    def run(self) -> None:
+        while not self.stopped.wait(0.005):
+            number = next(self.numbers)
+            post = number % 5 == 0
+            try:
+                reply = self.caller.send(
+                    "POST" if post else "GET", URL, b"%d" % number, timeout=self.timeout
+                )
+                self.served_by.append(int(reply.text))
+            except Exception as error:
+                self.failed_posts += post
+                self.failed_gets += [] if post else [error]
+
+
+@pytest.mark.parametrize(
+    "deaths",
+    [DEATHS, *(pytest.param((each,) * 4, marks=pytest.mark.slow) for each in DEATHS)],
+    ids=["mixed", *DEATHS],
+)
+def test_no_retryable_request_fails_while_one_instance_is_alive(
+    site: Site, deaths, monkeypatch
+) -> None:
+    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 0.25)
+    backends = [site.add() for _ in range(5)]
+    numbers = itertools.count()
+    traffic = [Traffic(site.open(library), numbers) for library in LIBRARIES]
+    for each in traffic:
+        each.caller.send("GET", URL)
+
+    def reaches(expected: list[Backend], requests: int = 10) -> None:
+        ports = {each.port for each in expected}
+        for each, start in [(each, len(each.served_by)) for each in traffic]:
+            until(lambda e=each, s=start: ports <= set(e.served_by[s:]), "traffic reaches all")
+            until(lambda e=each, s=start: len(e.served_by) >= s + requests, "traffic flows")
+
+    with ThreadPoolExecutor(len(traffic)) as threads, ExitStack() as stop:
+        for each in traffic:
+            threads.submit(each.run)
+            stop.callback(each.stopped.set)
+        reaches(backends)
+        with ExitStack() as outage:
+            for index, death in enumerate(deaths):
+                outage.enter_context(dead(site, backends, index, death))
+            reaches(backends[4:], requests=5)
+        backends.append(site.add())
+        reaches(backends)
+        site.registrations[4].deregister(wait=within_s(1))
+        reaches(backends[5:], requests=2)  # lets requests in flight finish
+        before = len(backends[4].received)
+        reaches(backends[:4])
+        assert len(backends[4].received) == before, "requests went to a deregistered instance"
+
+    assert [each.failed_gets for each in traffic] == [[]] * len(traffic)
+    posts = Counter(one.body for each in backends for one in each.received if one.method == "POST")
+    assert set(posts.values()) == {1}
+    assert max(each.failed_posts for each in traffic) <= 3 * len(deaths)
+
+
+@every_library
+def test_many_refused_connections_need_no_retry_budget(site: Site, library) -> None:
+    for _ in range(60):
+        site.register("127.0.0.1", port=site.closed_port())
+    good = site.add()
+    caller = site.open(library, retry=RetryPolicy(first_s=0.0))
+    assert [caller.send("POST", URL).status for _ in range(5)] == [200] * 5
+    assert len(good.received) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("noticed_by", ["cancellation", "transport", "total"])
+def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
+    site: Site, noticed_by: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 0.05)
+    hung, _ = [site.add(), site.add()], site.add()
+    limit_s = within_s(0.1)
+    caller = site.open(Aiohttp, timeout=limit_s if noticed_by == "transport" else None)
+    timeout = aiohttp.ClientTimeout(total=limit_s if noticed_by == "total" else None)
+    failures = []
+
+    async def get() -> str:
+        try:
+            async with asyncio.timeout(limit_s if noticed_by == "cancellation" else None):
+                return (await caller.asend("GET", URL, timeout=timeout)).text
+        except TimeoutError as error:
+            failures.append(error)
+            return ""
+
+    caller.send("GET", URL)
+    for each in hung:
+        each.behavior, each.received = "hang", []
+    until(lambda: caller.runner.run(get()) and min(len(each.received) for each in hung) >= 3)
+    hung[0].behavior = 200
+    until(lambda: caller.runner.run(get()) == str(hung[0].port))
+    assert len(failures) == 2
+
+
+@every_library
+def test_one_timeout_is_enough_to_skip_an_instance(site: Site, library, monkeypatch) -> None:
+    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 10)
+    first, _ = site.add(), site.add()
+    caller = site.in_order(library)
+    caller.send("GET", URL)
+    first.behavior = "hang"
+    with pytest.raises(library.timed_out):
+        caller.send("POST", URL, timeout=0.1)
+    assert caller.send("POST", URL).status == 200
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_grpc_fails_over_and_sends_nothing_twice(site: Site, asynchronous: bool) -> None:
+    received: list[bytes] = []
+
+    def echo(request: bytes, context) -> bytes:
+        received.append(request)
+        if request == b"forward":
+            context.abort(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses")
+        return request
+
+    handler = grpc.unary_unary_rpc_method_handler(echo)
+    threads = site.stack.enter_context(ThreadPoolExecutor(2))
+    server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Echo": handler})])
+    for _ in range(2):
+        site.register("127.0.0.1", port=server.add_insecure_port("127.0.0.1:0"))
+    server.start()
+    site.stack.callback(server.stop, None)
+    for _ in range(5):
+        site.register("127.0.0.1", port=site.closed_port())
+
+    async def main() -> list[bytes]:
+        async with (
+            AsyncClient(site.endpoint) as client,
+            client.registry.resolver("payment") as resolver,
+            resolver.channel() as channel,
+        ):
+            call = channel.unary_unary("/s/Echo")
+            with pytest.raises(grpc.RpcError):
+                await call(b"forward", timeout=30)
+            return [await call(b"a", timeout=30) for _ in range(100)]
+
+    if asynchronous:
+        responses = asyncio.run(main())
+    else:
+        with site.client.registry.resolver("payment") as resolver, resolver.channel() as channel:
+            call = channel.unary_unary("/s/Echo")
+            with pytest.raises(grpc.RpcError):
+                call(b"forward", timeout=30)
+            responses = [call(b"a", timeout=30) for _ in range(100)]
+    assert responses == [b"a"] * 100
+    assert received == [b"forward", *responses]
+
+
+@every_library
+def test_a_failing_path_does_not_block_the_others(site: Site, library) -> None:
+    site.add()
+    caller = site.open(library)
+    assert [caller.send("GET", "http://payment/status/500").status for _ in range(12)] == [500] * 12
+    assert caller.send("GET", URL).status == 200
+    for _ in range(10):
+        caller.send("POST", "http://payment/status/503")
+    with pytest.raises(library.connect_error, match="circuit"):
+        caller.send("POST", "http://payment/status/503")
+    assert caller.send("GET", URL).status == 200
+
+
+@every_library
+def test_a_new_instance_ends_the_wait_of_the_default_breaker(
+    site: Site, library, monkeypatch
+) -> None:
+    monkeypatch.setattr(breakers, "CircuitBreaker", partial(CircuitBreaker, open_s=600))
+    site.register("127.0.0.1", port=site.closed_port())
+    caller = site.open(library, retry=RetryPolicy(attempts=1))
+    for number in range(11):
+        with pytest.raises(library.connect_error):
+            caller.send("GET", f"{URL}/{number}")
+    with pytest.raises(library.connect_error, match="circuit"):
+        caller.send("GET", URL)
+    site.add()
+    until(lambda: succeeds(caller, library))
+
+
+def test_an_explicit_breaker_counts_every_error_and_waits(site: Site) -> None:
+    site.add()
+    caller = site.open(Httpx, services={"payment": Service(breaker=CircuitBreaker(open_s=600))})
+    for _ in range(10):
+        caller.send("GET", "http://payment/status/500")
+    site.add()
+    site.registrations[0].deregister(wait=within_s(1))
+    with pytest.raises(httpx.ConnectError, match="circuit"):
+        caller.send("GET", URL)
+
+
+def test_sessions_share_an_adapter(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 10)
+    bad, _ = site.add("reset"), site.add()
+    clients: list[Client] = []
+    adapter = ServiceAdapter(lambda: clients.append(Client(site.endpoint)) or clients[-1])
+
+    def get(_: int) -> int:
+        with adapter.mount(requests.Session()) as session:
+            return session.get(URL, timeout=30).status_code
+
+    with ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(get, range(40))) == [200] * 40
+    before = len(bad.received)
+    assert [get(each) for each in range(8)] == [200] * 8
+    assert len(bad.received) - before <= 1, "closing a session discarded the instances' state"
+    assert all(each._connection.closed for each in clients)
+
+
+@pytest.mark.parametrize("library", ["httpx", "aiohttp"])
+def test_each_event_loop_gets_current_instances(site: Site, library: str) -> None:
+    clients: list[AsyncClient] = []
+
+    def connect() -> AsyncClient:
+        clients.append(AsyncClient(site.endpoint))
+        return clients[-1]
+
+    http = httpx.AsyncClient(transport=AsyncServiceTransport(connect, verify=False))
+    middleware = ServiceMiddleware(connect)
+
+    async def get() -> int:
+        if library == "httpx":
+            return int((await http.get(URL, timeout=30)).text)
+        async with aiohttp.ClientSession(middlewares=[middleware]) as session:
+            return int(await (await session.get(URL)).text())
+
+    for _ in range(3):
+        backend = site.add()
+        assert asyncio.run(get()) == backend.port
+        assert clients[-1]._connection.closed
+        until(lambda b=backend: library == "aiohttp" or not b.open, "the connection is closed")
+        site.registrations[-1].deregister(wait=0)
+    port = site.add().port
+    with ThreadPoolExecutor(4) as threads:
+        assert list(threads.map(lambda _: asyncio.run(get()), range(8))) == [port] * 8
+
+
+def test_a_client_that_has_outlived_its_event_loop_raises(site: Site) -> None:
+    site.add()
+    client = AsyncClient(site.endpoint)
+    http = httpx.AsyncClient(transport=AsyncServiceTransport(client, verify=False))
+    resolver = client.registry.resolver("payment")
+
+    async def first() -> None:
+        await resolver.wait_ready(30)
+        await http.get(URL, headers={"Connection": "close"}, timeout=30)
+
+    asyncio.run(first())
+    for use in (lambda: asyncio.run(http.get(URL)), resolver.pick, resolver.instances):
+        with pytest.raises(ClientClosedError, match="after its event loop has stopped"):
+            use()
+
+
+@every_library
+def test_name_with_an_underscore_is_a_service_while_it_is_registered(
+    site: Site, library, monkeypatch
+) -> None:
+    external, backend = site.backend(), site.backend()
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{external.port}")  # stands in for DNS
+    caller, url = site.open(library, retry=FAST), "http://user_service/"
+    assert caller.send("GET", url).text == str(external.port)
+    site.register("127.0.0.1", "user-service", port=backend.port)
+    until(lambda: caller.send("GET", url).text == str(backend.port))
+    assert site.open(library).send("GET", url).text == str(backend.port)
+
+    def destination() -> int | None:
+        with suppress(library.connect_error):
+            return int(caller.send("GET", url).text)
+        return None
+
+    site.registrations[0].set_status(Status.DOWN)
+    until(lambda: destination() is None, "an unhealthy service keeps its name")
+    site.registrations[0].deregister(wait=0)
+    until(lambda: destination() == external.port)
+    with pytest.raises(library.connect_error, match="user-service has no healthy"):
+        site.open(library, services={"user_service": Service()}).send("GET", url)
+    if library is Httpx:
+        unreachable = site.open(library, f"127.0.0.1:{site.closed_port()}")
+        assert unreachable.send(
+            "GET", url, timeout=httpx.Timeout(30, connect=within_s(0.05))
+        ).text == str(external.port)
