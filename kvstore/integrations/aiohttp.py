@@ -80,6 +80,8 @@ async def _send_to_service(
         request.update_expect_continue()  # each attempt waits for its own 100 Continue
         try:
             response = await handler(request)
+            if exchange.reads_body(response.status, response.headers):
+                await _wait_for_body(response)
         except TimeoutError as error:
             if not isinstance(error, aiohttp.ServerTimeoutError):
                 exchange.stop_retrying()  # the session's total timeout has expired
@@ -105,6 +107,21 @@ async def _send_to_service(
         raise aiohttp.ClientConnectionError(str(error)) from error
 
 
+async def _wait_for_body(response: ClientResponse) -> None:
+    """Waits for the body without consuming it, unless it might not fit into the read buffer."""
+    content = response.content
+    try:
+        if error := content.exception():
+            raise error
+        if not (content.is_eof() or "Content-Encoding" in response.headers) and (
+            (response.content_length or 0) <= content.get_read_buffer_limits()[1]
+        ):
+            await content.wait_eof()
+    except BaseException:
+        response.close()
+        raise
+
+
 async def _release(response: ClientResponse) -> None:
     response.close()
 
@@ -112,6 +129,12 @@ async def _release(response: ClientResponse) -> None:
 def _classify(error: Exception) -> Failure:
     if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
         return Failure.NOT_SENT
-    if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientResponseError | OSError):
+    if isinstance(
+        error,
+        aiohttp.ClientConnectionError
+        | aiohttp.ClientResponseError
+        | aiohttp.ClientPayloadError
+        | OSError,
+    ):
         return Failure.INSTANCE
     return Failure.CALLER

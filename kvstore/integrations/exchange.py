@@ -15,6 +15,9 @@ __all__ = ("IDEMPOTENT_METHODS", "Exchange", "shortest")
 ResponseT = TypeVar("ResponseT")
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
+_BUFFERED_BYTES_MAX = 64 * 1024
+"""Servers write the headers and the body separately, and can crash in between. Reading a small body
+as part of the attempt allows a retry."""
 
 
 def shortest(*timeouts: float | None) -> float | None:
@@ -169,6 +172,12 @@ class Exchange(Generic[ResponseT]):
     def stop_retrying(self) -> None:
         """Makes the current attempt the last one if its request was sent."""
         self._repeatable = False
+
+    def reads_body(self, status: int, headers: Mapping[str, str]) -> bool:
+        """Returns whether the attempt should include the body. A server error does not wait."""
+        length = headers.get("Content-Length", "")
+        small = length.isdecimal() and int(length) <= _BUFFERED_BYTES_MAX
+        return self._repeatable and status < 500 and small
 
     def _port_of(self, instance: Instance) -> int:
         name = self._route.service.port

@@ -22,9 +22,6 @@ except ModuleNotFoundError as error:
 __all__ = ("AsyncServiceTransport", "Service", "ServiceTransport")
 
 _TIMEOUTS = ("connect", "read", "write", "pool")
-_BUFFERED_BYTES_MAX = 64 * 1024
-"""Servers write the headers and the body separately, and can crash in between. Reading a small body
-as part of the attempt allows a retry."""
 
 
 class ServiceTransport(httpx.BaseTransport):
@@ -80,7 +77,7 @@ class ServiceTransport(httpx.BaseTransport):
             timeouts = {name: shortest(configured.get(name), remaining_s) for name in _TIMEOUTS}
             attempt.extensions["timeout"] = timeouts
             response = route.pool.handle_request(attempt)
-            if exchange.repeatable and _is_small(response):
+            if exchange.reads_body(response.status_code, response.headers):
                 with closing(cast("httpx.SyncByteStream", response.stream)) as stream:
                     response.stream = httpx.ByteStream(b"".join(stream))
             timeouts["read"] = configured.get("read")  # the deadline does not cover other bodies
@@ -132,7 +129,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         async def send(address: str, port: int) -> tuple[httpx.Response, int]:
             attempt = _to_instance(request, route, address, port)
             response = await route.pool.handle_async_request(attempt)
-            if exchange.repeatable and _is_small(response):
+            if exchange.reads_body(response.status_code, response.headers):
                 async with aclosing(cast("httpx.AsyncByteStream", response.stream)) as stream:
                     response.stream = httpx.ByteStream(b"".join([each async for each in stream]))
             return response, response.status_code
@@ -182,12 +179,6 @@ def _to_instance(
         stream=request.stream,
         extensions={"sni_hostname": route.service.server_name, **request.extensions},
     )
-
-
-def _is_small(response: httpx.Response) -> bool:
-    """Returns whether to buffer the body. A server error does not wait for its body."""
-    length = response.headers.get("Content-Length", "")
-    return response.status_code < 500 and length.isdecimal() and int(length) <= _BUFFERED_BYTES_MAX
 
 
 def _classify(error: Exception) -> Failure:

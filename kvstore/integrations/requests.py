@@ -29,6 +29,9 @@ _POOLED_INSTANCES_MAX = 256
 """The number of instances per service to which connections are kept. With requests' default of 10,
 round robin over 11 instances would never reuse a connection."""
 
+_BODY_ATTRIBUTES = ("_content", "_content_consumed")
+"""Where a response keeps a body that has been read."""
+
 
 class ServiceAdapter(HTTPAdapter):
     """An adapter for `requests.Session` with service discovery, load balancing and retries.
@@ -75,7 +78,7 @@ class ServiceAdapter(HTTPAdapter):
                 url.scheme, url.hostname or "", url.port, limits["connect"]
             ) as route:
                 if route is not None:
-                    return self._send_to_service(route, request, limits, verify, cert)
+                    return self._send_to_service(route, request, stream, limits, verify, cert)
         except UnavailableError as error:
             raise requests.ConnectionError(str(error), request=request) from error
         except DeadlineError as error:
@@ -103,6 +106,7 @@ class ServiceAdapter(HTTPAdapter):
         self,
         route: Route[HTTPAdapter],
         request: requests.PreparedRequest,
+        stream: bool,
         timeout: Mapping[str, Any],
         verify: bool | str,
         cert: Any,
@@ -121,6 +125,8 @@ class ServiceAdapter(HTTPAdapter):
             )
             try:
                 response = route.pool.send(attempt, True, limits, verify, cert)
+                if not stream and exchange.reads_body(response.status_code, response.headers):
+                    _ = response.content
             except requests.RequestException as error:
                 error.request = request
                 raise
@@ -136,7 +142,9 @@ class ServiceAdapter(HTTPAdapter):
             path=url.path,
         )
         # Redirects, cookies and auth must see the original URL and this adapter.
-        response = self.build_response(request, exchange.run(send, requests.Response.close).raw)
+        received = exchange.run(send, requests.Response.close)
+        response = self.build_response(request, received.raw)
+        vars(response).update({name: vars(received)[name] for name in _BODY_ATTRIBUTES})
         connection = response.raw.connection
         if connection is not None and connection.sock is not None:
             connection.sock.settimeout(timeout["read"])  # the deadline does not cover the body
@@ -159,7 +167,8 @@ def _timeout_of(timeout: Any) -> dict[str, Any]:
 
 
 def _classify(error: Exception) -> Failure:
-    if not isinstance(error, requests.ConnectionError | requests.Timeout):
+    lost = requests.ConnectionError | requests.exceptions.ChunkedEncodingError
+    if not isinstance(error, lost | requests.Timeout):
         return Failure.CALLER
     reason = getattr(error.args[0], "reason", None) if error.args else None
     if isinstance(reason, urllib3.exceptions.SSLError) and reason.args:

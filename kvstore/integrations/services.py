@@ -235,9 +235,10 @@ class Router(Generic[PoolT]):
         """Like `request`."""
         scope = self._scope().begin()
         try:
-            if self._scope_per_loop and (scope.closer is None or scope.closer.done()):
+            route = self._find(scheme, host, port)
+            if route and self._scope_per_loop and (scope.closer is None or scope.closer.done()):
                 scope.closer = asyncio.create_task(_close_with_loop(scope), name="kvstore-routes")
-            if (route := self._find(scheme, host, port)) and _is_undecided(route):
+            if route and _is_undecided(route):
                 with suppress(DeadlineError):
                     await route.resolver.wait_ready(
                         timeout_s(min(wait_s or READY_TIMEOUT_S, READY_TIMEOUT_S))

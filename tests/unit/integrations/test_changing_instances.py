@@ -140,6 +140,31 @@ def test_no_retryable_request_fails_while_one_instance_is_alive(
     assert max(each.failed_posts for each in traffic) <= 3 * len(deaths)
 
 
+@pytest.mark.parametrize("library", [Requests, Aiohttp])
+def test_crash_between_headers_and_body_is_retried(site: Site, library) -> None:
+    site.add("no body")
+    good = site.add()
+    caller = site.in_order(library)
+    assert caller.send("GET", URL).text == str(good.port)
+    with pytest.raises((requests.exceptions.ChunkedEncodingError, aiohttp.ClientPayloadError)):
+        caller.send("POST", URL, b"ab")
+    assert [each.method for each in good.received] == ["GET"]
+
+
+def test_small_body_can_still_be_streamed(site: Site) -> None:
+    expected = str(site.add().port).encode()
+    session = site.open(Requests).session
+    assert session.get(URL, stream=True).raw.read() == expected
+    assert b"".join(session.get(URL).iter_content(2)) == expected
+    caller = site.open(Aiohttp)
+
+    async def stream(**options) -> bytes:
+        async with caller.session.get(URL, **options) as response:
+            return await response.content.read()
+
+    assert caller.runner.run(stream()) == caller.runner.run(stream(read_bufsize=1)) == expected
+
+
 @every_library
 def test_many_refused_connections_need_no_retry_budget(site: Site, library) -> None:
     for _ in range(60):
