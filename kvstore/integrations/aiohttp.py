@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AsyncExitStack
 from typing import Self, Unpack
 
 import aiohttp
@@ -26,7 +25,7 @@ class ServiceMiddleware:
 
     Args:
         client: A kvstore client, or a function that creates one. The middleware calls the function
-            on first use in each process, and closes the client that it returns.
+            on first use in each process and event loop, and closes the client that it returns.
         **options: See `DiscoveryOptions`.
     """
 
@@ -39,9 +38,11 @@ class ServiceMiddleware:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = request.url
         try:
-            route = self._router.route(url.scheme, url.raw_host or "", url.port)
-            if route is not None:
-                return await _send_to_service(route, request, handler)
+            async with self._router.request_async(
+                url.scheme, url.raw_host or "", url.port
+            ) as route:
+                if route is not None:
+                    return await _send_to_service(route, request, handler)
         except UnavailableError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
         except DeadlineError as error:
@@ -50,10 +51,7 @@ class ServiceMiddleware:
 
     async def close(self) -> None:
         """Stops watching the services."""
-        _, resources = self._router.detach()
-        async with AsyncExitStack() as stack:
-            for each in reversed(resources):
-                stack.push_async_callback(each.close)
+        await self._router.close_async()
 
     async def __aenter__(self) -> Self:
         return self
@@ -73,6 +71,7 @@ async def _send_to_service(
         request.headers,
         replayable=replayable,
         classify=_classify,
+        path=url.path,
     )
 
     async def send(address: str, port: int) -> tuple[ClientResponse, int]:
@@ -81,6 +80,8 @@ async def _send_to_service(
         request.update_expect_continue()  # each attempt waits for its own 100 Continue
         try:
             response = await handler(request)
+            if exchange.reads_body(response.status, response.headers):
+                await _wait_for_body(response)
         except TimeoutError as error:
             if not isinstance(error, aiohttp.ServerTimeoutError):
                 exchange.stop_retrying()  # the session's total timeout has expired
@@ -106,6 +107,21 @@ async def _send_to_service(
         raise aiohttp.ClientConnectionError(str(error)) from error
 
 
+async def _wait_for_body(response: ClientResponse) -> None:
+    """Waits for the body without consuming it, unless it might not fit into the read buffer."""
+    content = response.content
+    try:
+        if error := content.exception():
+            raise error
+        if not (content.is_eof() or "Content-Encoding" in response.headers) and (
+            (response.content_length or 0) <= content.get_read_buffer_limits()[1]
+        ):
+            await content.wait_eof()
+    except BaseException:
+        response.close()
+        raise
+
+
 async def _release(response: ClientResponse) -> None:
     response.close()
 
@@ -113,6 +129,12 @@ async def _release(response: ClientResponse) -> None:
 def _classify(error: Exception) -> Failure:
     if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
         return Failure.NOT_SENT
-    if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientResponseError | OSError):
+    if isinstance(
+        error,
+        aiohttp.ClientConnectionError
+        | aiohttp.ClientResponseError
+        | aiohttp.ClientPayloadError
+        | OSError,
+    ):
         return Failure.INSTANCE
     return Failure.CALLER

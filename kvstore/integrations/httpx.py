@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, aclosing, closing, contextmanager
+from contextlib import aclosing, closing, contextmanager
 from typing import Any, Unpack, cast
 
 from kvstore.client import AsyncClient, Client, DeadlineError, UnavailableError
@@ -22,9 +22,6 @@ except ModuleNotFoundError as error:
 __all__ = ("AsyncServiceTransport", "Service", "ServiceTransport")
 
 _TIMEOUTS = ("connect", "read", "write", "pool")
-_BUFFERED_BYTES_MAX = 64 * 1024
-"""Servers write the headers and the body separately, and can crash in between. Reading a small body
-as part of the attempt allows a retry."""
 
 
 class ServiceTransport(httpx.BaseTransport):
@@ -63,10 +60,14 @@ class ServiceTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
-        with _native_errors(request):
-            route = self._router.route(request.url.scheme, request.url.host, request.url.port)
-        if route is None:
-            return self._external._transport_for_url(request.url).handle_request(request)
+        with _native_errors(request), self._router.request(*_target(request)) as route:
+            if route is not None:
+                return self._send_to_service(route, request)
+        return self._external._transport_for_url(request.url).handle_request(request)
+
+    def _send_to_service(
+        self, route: Route[httpx.HTTPTransport], request: httpx.Request
+    ) -> httpx.Response:
         exchange = _exchange(request, route)
 
         def send(address: str, port: int) -> tuple[httpx.Response, int]:
@@ -76,26 +77,24 @@ class ServiceTransport(httpx.BaseTransport):
             timeouts = {name: shortest(configured.get(name), remaining_s) for name in _TIMEOUTS}
             attempt.extensions["timeout"] = timeouts
             response = route.pool.handle_request(attempt)
-            if exchange.repeatable and _is_small(response):
+            if exchange.reads_body(response.status_code, response.headers):
                 with closing(cast("httpx.SyncByteStream", response.stream)) as stream:
                     response.stream = httpx.ByteStream(b"".join(stream))
             timeouts["read"] = configured.get("read")  # the deadline does not cover other bodies
             return response, response.status_code
 
-        with _native_errors(request):
-            return exchange.run(send, httpx.Response.close)
+        return exchange.run(send, httpx.Response.close)
 
     def close(self) -> None:
         """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        with ExitStack() as stack:
-            for each in reversed([self._external, *pools, *resources]):
-                stack.callback(each.close)
+        with closing(self._external):
+            self._router.close()
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
     """A transport for `httpx.AsyncClient` under asyncio. It takes an `AsyncClient`, and otherwise
-    the same arguments as `ServiceTransport`."""
+    the same arguments as `ServiceTransport`. If `client` is a function, it is called once in each
+    event loop."""
 
     def __init__(
         self,
@@ -117,32 +116,30 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         with _native_errors(request):
-            route = self._router.route(request.url.scheme, request.url.host, request.url.port)
-        if route is None:
-            transport = self._external._transport_for_url(request.url)
-            return await transport.handle_async_request(request)
+            async with self._router.request_async(*_target(request)) as route:
+                if route is not None:
+                    return await self._send_to_service(route, request)
+        return await self._external._transport_for_url(request.url).handle_async_request(request)
+
+    async def _send_to_service(
+        self, route: Route[httpx.AsyncHTTPTransport], request: httpx.Request
+    ) -> httpx.Response:
         exchange = _exchange(request, route)
 
         async def send(address: str, port: int) -> tuple[httpx.Response, int]:
             attempt = _to_instance(request, route, address, port)
             response = await route.pool.handle_async_request(attempt)
-            if exchange.repeatable and _is_small(response):
+            if exchange.reads_body(response.status_code, response.headers):
                 async with aclosing(cast("httpx.AsyncByteStream", response.stream)) as stream:
                     response.stream = httpx.ByteStream(b"".join([each async for each in stream]))
             return response, response.status_code
 
-        with _native_errors(request):
-            return await exchange.run_async(send, httpx.Response.aclose)
+        return await exchange.run_async(send, httpx.Response.aclose)
 
     async def aclose(self) -> None:
         """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        async with AsyncExitStack() as stack:
-            for each in reversed(resources):
-                stack.push_async_callback(each.close)
-            for pool in pools:
-                stack.push_async_callback(pool.aclose)
-            await self._external.aclose()
+        async with aclosing(self._external):
+            await self._router.close_async()
 
 
 def _pool_settings(
@@ -154,6 +151,11 @@ def _pool_settings(
     return settings if limits is None else {**settings, "limits": limits}
 
 
+def _target(request: httpx.Request) -> tuple[str, str, int | None, float | None]:
+    url = request.url
+    return url.scheme, url.host, url.port, request.extensions.get("timeout", {}).get("connect")
+
+
 def _exchange(request: httpx.Request, route: Route[Any]) -> Exchange[httpx.Response]:
     return Exchange(
         route,
@@ -162,6 +164,7 @@ def _exchange(request: httpx.Request, route: Route[Any]) -> Exchange[httpx.Respo
         replayable=isinstance(request.stream, httpx.ByteStream),
         classify=_classify,
         connect_timeout=request.extensions.get("timeout", {}).get("connect"),
+        path=request.url.path,
     )
 
 
@@ -176,12 +179,6 @@ def _to_instance(
         stream=request.stream,
         extensions={"sni_hostname": route.service.server_name, **request.extensions},
     )
-
-
-def _is_small(response: httpx.Response) -> bool:
-    """Returns whether to buffer the body. A server error does not wait for its body."""
-    length = response.headers.get("Content-Length", "")
-    return response.status_code < 500 and length.isdecimal() and int(length) <= _BUFFERED_BYTES_MAX
 
 
 def _classify(error: Exception) -> Failure:

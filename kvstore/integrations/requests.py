@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from typing import Any, NoReturn, Unpack
 from urllib.parse import urlsplit
 
@@ -29,6 +28,9 @@ __all__ = ("Service", "ServiceAdapter")
 _POOLED_INSTANCES_MAX = 256
 """The number of instances per service to which connections are kept. With requests' default of 10,
 round robin over 11 instances would never reuse a connection."""
+
+_BODY_ATTRIBUTES = ("_content", "_content_consumed")
+"""Where a response keeps a body that has been read."""
 
 
 class ServiceAdapter(HTTPAdapter):
@@ -70,10 +72,13 @@ class ServiceAdapter(HTTPAdapter):
     ) -> requests.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = urlsplit(request.url or "")
+        limits = _timeout_of(timeout)
         try:
-            route = self._router.route(url.scheme, url.hostname or "", url.port)
-            if route is not None:
-                return self._send_to_service(route, request, _timeout_of(timeout), verify, cert)
+            with self._router.request(
+                url.scheme, url.hostname or "", url.port, limits["connect"]
+            ) as route:
+                if route is not None:
+                    return self._send_to_service(route, request, stream, limits, verify, cert)
         except UnavailableError as error:
             raise requests.ConnectionError(str(error), request=request) from error
         except DeadlineError as error:
@@ -81,12 +86,12 @@ class ServiceAdapter(HTTPAdapter):
         return super().send(request, stream, timeout, verify, cert, proxies)
 
     def close(self) -> None:
-        """Closes all connections and stops watching the services."""
-        pools, resources = self._router.detach()
-        with ExitStack() as stack:
-            for each in reversed([*pools, *resources]):
-                stack.callback(each.close)
-            super().close()
+        """Closes all connections and stops watching the services.
+
+        Every session calls this, so requests in flight finish first, and later ones start again.
+        """
+        super().close()
+        self._router.close()
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("cannot pickle a ServiceAdapter; create one in each process")
@@ -101,6 +106,7 @@ class ServiceAdapter(HTTPAdapter):
         self,
         route: Route[HTTPAdapter],
         request: requests.PreparedRequest,
+        stream: bool,
         timeout: Mapping[str, Any],
         verify: bool | str,
         cert: Any,
@@ -119,6 +125,8 @@ class ServiceAdapter(HTTPAdapter):
             )
             try:
                 response = route.pool.send(attempt, True, limits, verify, cert)
+                if not stream and exchange.reads_body(response.status_code, response.headers):
+                    _ = response.content
             except requests.RequestException as error:
                 error.request = request
                 raise
@@ -131,9 +139,12 @@ class ServiceAdapter(HTTPAdapter):
             replayable=isinstance(request.body, bytes | bytearray | str | None),
             classify=_classify,
             connect_timeout=shortest(timeout["connect"], timeout.get("total")),
+            path=url.path,
         )
         # Redirects, cookies and auth must see the original URL and this adapter.
-        response = self.build_response(request, exchange.run(send, requests.Response.close).raw)
+        received = exchange.run(send, requests.Response.close)
+        response = self.build_response(request, received.raw)
+        vars(response).update({name: vars(received)[name] for name in _BODY_ATTRIBUTES})
         connection = response.raw.connection
         if connection is not None and connection.sock is not None:
             connection.sock.settimeout(timeout["read"])  # the deadline does not cover the body
@@ -156,7 +167,8 @@ def _timeout_of(timeout: Any) -> dict[str, Any]:
 
 
 def _classify(error: Exception) -> Failure:
-    if not isinstance(error, requests.ConnectionError | requests.Timeout):
+    lost = requests.ConnectionError | requests.exceptions.ChunkedEncodingError
+    if not isinstance(error, lost | requests.Timeout):
         return Failure.CALLER
     reason = getattr(error.args[0], "reason", None) if error.args else None
     if isinstance(reason, urllib3.exceptions.SSLError) and reason.args:
