@@ -50,7 +50,8 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
         silent=False,
         stale=False,
     )
-    if merged == before:
+    # The main port is the first, and mappings that differ only in order are equal.
+    if merged == before and merged.port == before.port:
         return before
     if before.silent or before.stale:
         return merged.changed(Reason("recovered", "registered again"), now_ms)

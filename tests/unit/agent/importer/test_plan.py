@@ -134,3 +134,12 @@ def test_a_stored_copy_with_a_wildcard_address_still_gets_health_changes() -> No
     registry.put(one.instance._replace(address="0.0.0.0"))
     registry.copy(instance("1", address="0.0.0.0", reported=Status.DOWN))
     assert registry.statuses() == {"1": Status.DOWN}
+
+
+def test_copy_gets_a_new_main_port_among_the_same_ports() -> None:
+    registry = LocalRegistry()
+    registry.copy(instance("1", ports={"metrics": 9100, "http": 80, "admin": 81}))
+    corrected = instance("1", ports={"http": 80, "metrics": 9100, "admin": 81})
+    registry.copy(corrected)
+    assert [each.instance.port for each in registry.instances.values()] == [80]
+    assert not registry.copy(corrected).changes
