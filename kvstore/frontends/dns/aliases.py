@@ -8,7 +8,6 @@ additional section. A target that is missing, hidden or part of a loop adds noth
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from math import lcm
 
 from dns.rdatatype import RdataType
 
@@ -80,7 +79,7 @@ class _Follower:
             return []
         self.dependencies.append(found.basis)
         self._answer.uncacheable = self._answer.uncacheable or found.uncacheable
-        self._answer.pages = lcm(self._answer.pages, found.pages)
+        self._answer.pages = max(self._answer.pages, found.pages)
         if found.service is not None and found.groups:
             self._answer.alias_targets.add(found.service)
         return found.groups

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import ceil, lcm
 from sys import intern
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -364,6 +363,7 @@ class AnswerBuilder:
         """Returns one of several equal parts of a selection that is too large for an answer.
 
         Priorities and address families are divided separately, so that every page has some of each.
+        Page counts are powers of two, so that the largest one covers every combination.
         """
         if len(found.instances) <= ANSWER_INSTANCES_MAX:
             return found
@@ -373,10 +373,11 @@ class AnswerBuilder:
             family = len(packed_address(each.address) or b"") if by_family else 0
             classes[self._priority(each, found.near), family].append(each)
         page: list[Instance] = []
+        share = ANSWER_INSTANCES_MAX // len(classes)
         for instances in classes.values():
-            pages = ceil(len(instances) / (ANSWER_INSTANCES_MAX // len(classes)))
+            pages = 1 << ((len(instances) - 1) // share).bit_length()
             page += instances[answer.page_seed % pages :: pages]
-            answer.pages = lcm(answer.pages, pages)
+            answer.pages = max(answer.pages, pages)
         return found._replace(instances=page)
 
     def _ttl_s(self, instances: Iterable[Instance]) -> int:

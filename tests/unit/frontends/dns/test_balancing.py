@@ -278,6 +278,16 @@ def test_pages_of_a_large_service_follow_its_changes() -> None:
             harness.catalog.remove(catalog.pop(0).name)
 
 
+def test_zones_of_different_sizes_do_not_multiply_the_pages() -> None:
+    """Every page is rebuilt after each change to the service."""
+    catalog = instances(1_100, zone="north") + instances(1_600, start=1_100)
+    harness = serving(catalog, own_zone="north", sets_tc=False)
+    lookup = Lookup(harness, f"{WEB} A")
+    for _ in range(200):
+        lookup.first()
+    assert 200 - harness.counts.hits == 4
+
+
 def test_every_page_has_the_preferred_zone_and_both_families() -> None:
     catalog = instances(LARGE) + instances(3, start=LARGE, zone="north")
     harness = serving(catalog + instances(1, v6, start=2 * LARGE), own_zone="north")
