@@ -370,7 +370,8 @@ class AnswerBuilder:
         classes: defaultdict[tuple[int, int], list[Instance]] = defaultdict(list)
         by_family = kind in (A, AAAA)
         for each in found.instances:
-            family = len(packed_address(each.address) or b"") if by_family else 0
+            address = instance_address(each, kind) if each.extra else each.address
+            family = len(packed_address(address) or b"") if by_family else 0
             classes[self._priority(each, found.near), family].append(each)
         page: list[Instance] = []
         share = ANSWER_INSTANCES_MAX // len(classes)

@@ -296,6 +296,12 @@ def test_every_page_has_the_preferred_zone_and_both_families() -> None:
     assert {next(other_family.records())[0] for _ in range(100)} == {AAAA}
 
 
+def test_every_page_has_the_only_tagged_ipv6_address() -> None:
+    dual = service("web", TaggedAddresses={"lan_ipv6": {"Address": v6(0), "Port": 1}})
+    lookup = Lookup(serving([dual, *instances(LARGE)]), "web.service.consul AAAA")
+    assert {next(lookup.records())[0] for _ in range(50)} == {AAAA}
+
+
 @pytest.mark.parametrize("name", ["web.service.dc2.consul", "web.service.consul"])
 @pytest.mark.parametrize("count", [4, LARGE])
 @on_loop
