@@ -35,6 +35,8 @@ from envoy.extensions.filters.http.router.v3.router_pb2 import Router
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
+from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
+from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.v3.percent_pb2 import Percent
 
 from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
@@ -56,6 +58,10 @@ __all__ = (
 
 DNS_CACHE: Final = DnsCacheConfig(name="passthrough", dns_lookup_family=Cluster.V4_PREFERRED)
 """The DNS cache for hosts outside the mesh."""
+_IGNORED_UPGRADES: Final = StringMatcher(safe_regex=RegexMatcher(regex="[^Ww].*"))
+"""Matches the `Upgrade` offers that are removed, so that the request is served as HTTP/1.1 instead
+of getting 403. Apache HttpClient 5.4 offers `TLS/1.2` by default. Only `websocket` must not match,
+and RE2 cannot negate a word."""
 
 
 def http_filter(name: str, config: Message) -> http.HttpFilter:
@@ -112,7 +118,9 @@ def manager(
         "max_request_headers_kb": number(HEADERS_KIB_MAX),
         # Legacy clients use HTTP/1.0, as does Python for CONNECT requests.
         "http_protocol_options": Http1ProtocolOptions(
-            accept_http_10=True, default_host_for_http_10=name.rpartition("|")[2]
+            accept_http_10=True,
+            default_host_for_http_10=name.rpartition("|")[2],
+            ignore_http_11_upgrade=[_IGNORED_UPGRADES],
         ),
         **options,
     }
