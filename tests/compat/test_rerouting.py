@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
@@ -112,21 +112,6 @@ class Site:
         with closing(HTTPConnection("127.0.0.1", self.gateway.port, timeout=20)) as connection:
             return status(connection, headers, path, body)
 
-    def status_of_chunked(self, headers: dict[str, str], size: int) -> int:
-        """Sends a body of unknown length in the same packet as the head.
-
-        If only a part of an oversized body arrives during an authorizer's check, the request gets
-        no 413. docs/tutorials/api-gateway.md lists that limitation.
-        """
-        with closing(HTTPConnection("127.0.0.1", self.gateway.port, timeout=20)) as connection:
-            fields = {"host": "shop.test", "transfer-encoding": "chunked", **headers}
-            head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-            body = f"{size:x}\r\n{'x' * size}\r\n0\r\n\r\n"
-            connection.send(f"POST / HTTP/1.1\r\n{head}\r\n{body}".encode())
-            with closing(HTTPResponse(connection.sock)) as response:
-                response.begin()
-                return response.status
-
     def called(self) -> list[str]:
         """Returns the servers that have received a request since the last call."""
         found = [name for name, each in self.programs.items() if each.requests]
@@ -225,7 +210,7 @@ def test_final_route_determines_keys_and_limits(site: Site, cause: str) -> None:
     assert site.status() == 200
     site.programs["a"].headers = {"x-role": "admin"}
     apply(max_body="10")
-    assert [site.status_of_chunked(site.staff, size) for size in (11, 10)] == [413, 200]
+    assert [site.status(site.staff, body=iter([b"x" * size])) for size in (11, 10)] == [413, 200]
     apply(limit="2/hour")
     assert [site.status(site.staff) for _ in range(3)] == [200, 200, 429]
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.listener.v3.listener_pb2 import Listener
-from envoy.config.route.v3.route_components_pb2 import FilterConfig
+from envoy.config.route.v3.route_components_pb2 import FilterConfig, Route
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.common.matching.v3.extension_matcher_pb2 import (
     ExtensionWithMatcher,
@@ -49,9 +49,11 @@ __all__ = (
     "add_tokens",
     "authorizer_filter",
     "authorizer_filters",
+    "composite_filter",
     "disable_tokens",
     "mark",
     "rule_filters",
+    "set_action",
     "token_filter",
 )
 
@@ -77,7 +79,7 @@ def authorizer_filters(providers: int) -> list[http.HttpFilter]:
 def authorizer_filter(slot: int = 0) -> http.HttpFilter:
     """Builds the filter that calls one provider. It is disabled unless the route configuration
     fills its slot."""
-    found = _composite_filter(_slot_name(slot))
+    found = composite_filter(_slot_name(slot))
     found.disabled = True
     return found
 
@@ -90,18 +92,18 @@ def add_external_checks(table: RouteConfiguration, checks: Iterable[ExternalChec
     """Adds external authorization checks to a route configuration."""
     for slot, check in enumerate(checks):
         chain = FilterChainConfiguration(typed_config=http_authz_filters([check]))
-        _set_action(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
+        set_action(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
 
 
 def token_filter(default: JwtAuthentication | None = None) -> http.HttpFilter:
     """Builds the filter that verifies tokens with the route configuration's settings. If there are
     none, the filter uses `default`, or does nothing."""
-    return _composite_filter(_TOKENS, _verifying(default) if default else None)
+    return composite_filter(_TOKENS, _verifying(default) if default else None)
 
 
 def add_tokens(table: RouteConfiguration, found: JwtAuthentication) -> None:
     """Adds JWT verification to a route configuration."""
-    _set_action(table, _TOKENS, _verifying(found))
+    set_action(table, _TOKENS, _verifying(found))
 
 
 def disable_tokens(table: RouteConfiguration) -> None:
@@ -114,7 +116,7 @@ def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
     return ExecuteFilterAction(typed_config=checking)
 
 
-def _composite_filter(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
+def composite_filter(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
     """Builds a composite filter whose action is set by the route configuration."""
     config = ExtensionWithMatcher(
         xds_matcher=_always("check", default) if default else _always("skip", SkipFilter()),
@@ -123,9 +125,10 @@ def _composite_filter(name: str, default: ExecuteFilterAction | None = None) -> 
     return http.HttpFilter(name=name, typed_config=packed(config))
 
 
-def _set_action(table: RouteConfiguration, name: str, action: ExecuteFilterAction) -> None:
+def set_action(scope: RouteConfiguration | Route, name: str, action: Message) -> None:
+    """Sets the action of a composite filter for a route configuration or one of its routes."""
     config = ExtensionWithMatcherPerRoute(xds_matcher=_always("check", action))
-    table.typed_per_filter_config[name].CopyFrom(packed(config))
+    scope.typed_per_filter_config[name].CopyFrom(packed(config))
 
 
 def _always(name: str, action: Message) -> Matcher:

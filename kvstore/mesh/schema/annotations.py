@@ -130,7 +130,7 @@ ANNOTATIONS: Final[Mapping[str, Annotation]] = {
     "max-body": Annotation(
         _size,
         "a size: `10MB`",
-        "reject larger requests with 413. A body of unknown length is buffered in full; gRPC "
+        "reject larger requests with 413. A body of unknown length is aborted at the limit; gRPC "
         "streams and WebSockets are not limited",
     ),
     "limit": Annotation(

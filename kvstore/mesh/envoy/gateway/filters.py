@@ -26,11 +26,11 @@ from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption, Runtim
 from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.listener.v3.listener_components_pb2 import Filter
+from envoy.config.route.v3.route_components_pb2 import Route
 from envoy.extensions.common.matching.v3.extension_matcher_pb2 import ExtensionWithMatcher
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
-from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer
+from envoy.extensions.filters.http.composite.v3.composite_pb2 import ExecuteFilterAction
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2 as late
-from envoy.extensions.filters.http.lua.v3.lua_pb2 import Lua
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
@@ -43,29 +43,34 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
 from xds.type.matcher.v3 import regex_pb2, string_pb2
 from xds.type.matcher.v3.matcher_pb2 import Matcher
+from xds.type.v3.typed_struct_pb2 import TypedStruct
 
 from kvstore.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.mesh.envoy.connection_reports import request_reports
-from kvstore.mesh.envoy.filters import http_filter, manager
+from kvstore.mesh.envoy.filters import manager
 from kvstore.mesh.envoy.gateway.local_rate_limit import RATE_LIMITED_REPLY
 from kvstore.mesh.envoy.limits import GATEWAY_HEADERS_MS, GATEWAY_IDLE_MS, HEADERS_KIB
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.node_metadata import XdsClient
+from kvstore.mesh.envoy.request_rules import composite_filter, set_action
 
 __all__ = (
     "BODY_FILTER",
-    "BODY_SIZE_FILTER",
     "NO_ROUTE",
     "RETRY_HEADER",
     "REPLIES",
     "body_limit",
-    "body_size_check",
     "gateway_manager",
+    "limit_body",
     "retry_filter",
 )
 
-BODY_FILTER: Final = "envoy.filters.http.buffer"
-BODY_SIZE_FILTER: Final = "body_size"
+BODY_FILTER: Final = "body_limit"
+_BODY_LIMIT: Final = (
+    (
+    "type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit"
+)
+)
 RETRY_HEADER: Final = "x-envoy-retry-on"
 """The header that makes Envoy retry a request. A route that removes it uses only its own retry
 policy."""
@@ -85,27 +90,23 @@ NO_ROUTE: Final = (
 
 
 def body_limit() -> http.HttpFilter:
-    """Builds the filter that buffers bodies of unknown length on routes with a size limit."""
-    found = http_filter("buffer", Buffer(max_request_bytes=number(1)))
+    """Builds the filter that limits bodies of unknown length. It is disabled unless the route
+    configuration has a limit."""
+    found = composite_filter(BODY_FILTER)
     found.disabled = True
     return found
 
 
-_BODY_SIZE: Final = """
-function envoy_on_request(handle)
-  local size = tonumber(handle:headers():get("content-length") or 0)
-  local most = tonumber(handle:filterContext():get("most") or size)
-  if size > most then handle:respond({[":status"] = "413"}, "Payload Too Large") end
-end
-"""
+def limit_body(route: Route, max_bytes: int) -> None:
+    """Configures a route to count a body while forwarding it, and to abort it with 413.
 
-
-def body_size_check() -> http.HttpFilter:
-    """Builds the filter that checks the buffered size against the route's limit. The `body_limit`
-    filter does not reject a body that arrived in full while an earlier filter was waiting, as for
-    an API key."""
-    config = Lua(default_source_code={"inline_string": _BODY_SIZE})
-    return http.HttpFilter(name=BODY_SIZE_FILTER, typed_config=packed(config), disabled=True)
+    Buffering the body instead can stall: Envoy stops reading while an earlier filter waits for a
+    check, and may never resume.
+    """
+    # `xds-protos` has no class for this message.
+    config = TypedStruct(type_url=_BODY_LIMIT, value=struct({"max_request_bytes": str(max_bytes)}))
+    counter = TypedExtensionConfig(name=BODY_FILTER, typed_config=packed(config))
+    set_action(route, BODY_FILTER, ExecuteFilterAction(typed_config=counter))
 
 
 # ---- retries ------------------------------------------------------------------------------------

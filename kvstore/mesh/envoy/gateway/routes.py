@@ -19,12 +19,10 @@ from envoy.config.route.v3.route_components_pb2 import (
     Route,
     RouteMatch,
 )
-from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer, BufferPerRoute
-from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 
 from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
-from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO_ROUTE, RETRY_HEADER
+from kvstore.mesh.envoy.gateway.filters import NO_ROUTE, RETRY_HEADER, limit_body
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.mesh.envoy.gateway.local_rate_limit import add_rate_limits
@@ -32,7 +30,7 @@ from kvstore.mesh.envoy.gateway.ports import BoundServer
 from kvstore.mesh.envoy.gateway.route_order import is_catch_all, longest_first
 from kvstore.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.mesh.envoy.matching import header_match
-from kvstore.mesh.envoy.messages import number, packed, struct
+from kvstore.mesh.envoy.messages import struct
 from kvstore.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.mesh.envoy.principals import claim
 from kvstore.mesh.envoy.push_context import TranslationContext
@@ -162,10 +160,7 @@ def _limits(built: Route, max_bytes: int) -> Iterator[Route]:
     counted = Route()
     counted.CopyFrom(built)
     counted.match.headers.extend(_UNKNOWN_LENGTH)
-    held = BufferPerRoute(buffer=Buffer(max_request_bytes=number(max_bytes)))
-    counted.typed_per_filter_config[BODY_FILTER].CopyFrom(packed(held))
-    size = LuaPerRoute(filter_context=struct({"most": str(max_bytes)}))
-    counted.typed_per_filter_config[BODY_SIZE_FILTER].CopyFrom(packed(size))
+    limit_body(counted, max_bytes)
     yield counted
 
 

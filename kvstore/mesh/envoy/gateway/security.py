@@ -19,26 +19,19 @@ from typing import Final
 
 from envoy.config.route.v3.route_components_pb2 import RouteMatch
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
-from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import BufferPerRoute
+from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
-from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
 from kvstore.mesh.envoy.access import InboundPolicies
 from kvstore.mesh.envoy.gateway.access import policies_of, request_rules_of
-from kvstore.mesh.envoy.gateway.filters import (
-    BODY_FILTER,
-    BODY_SIZE_FILTER,
-    body_limit,
-    body_size_check,
-)
+from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, body_limit
 from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
 from kvstore.mesh.envoy.gateway.local_rate_limit import rate_limit_filter
 from kvstore.mesh.envoy.gateway.ports import GatewayPort
 from kvstore.mesh.envoy.gateway.routes import no_route, no_route_for_head
-from kvstore.mesh.envoy.messages import packed
 from kvstore.mesh.envoy.names import KEY_FILTER
 from kvstore.mesh.envoy.node_metadata import GatewaySettings
 from kvstore.mesh.envoy.push_context import TranslationContext
@@ -49,6 +42,7 @@ from kvstore.mesh.envoy.request_rules import (
     authorizer_filters,
     disable_tokens,
     rule_filters,
+    set_action,
     token_filter,
 )
 
@@ -73,13 +67,7 @@ def security_filters(policies: InboundPolicies, settings: GatewaySettings) -> li
     # Rate limits come first, and so protect authorizers too, unless the route can still change.
     may_reroute = tokens or any(each.authorizer.clear_route_cache for each in checks)
     filters.insert(len(filters) if may_reroute else 0, rate_limit_filter())
-    return [
-        *filters,
-        *key_check_filters(settings),
-        *rule_filters(),
-        body_limit(),
-        body_size_check(),
-    ]
+    return [*filters, *key_check_filters(settings), *rule_filters(), body_limit()]
 
 
 def secure_table(
@@ -118,5 +106,4 @@ def _enable_route_filters(table: RouteConfiguration, context: TranslationContext
         defaults[KEY_FILTER].CopyFrom(NO_KEY)
     routes = (route for host in table.virtual_hosts for route in host.routes)
     if any(BODY_FILTER in route.typed_per_filter_config for route in routes):
-        defaults[BODY_FILTER].CopyFrom(packed(BufferPerRoute(disabled=True)))
-        defaults[BODY_SIZE_FILTER].CopyFrom(packed(LuaPerRoute(disabled=True)))
+        set_action(table, BODY_FILTER, SkipFilter())
