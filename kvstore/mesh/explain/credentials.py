@@ -8,12 +8,21 @@ from kvstore.mesh.credential_references import backend_references, listener_refe
 from kvstore.mesh.envoy.push_context import GATEWAY, PushContext
 from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.gateway import Gateway, Server
-from kvstore.mesh.gateway_reports import running_gateways
+from kvstore.mesh.gateway_reports import RunningGateway, running_gateways
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host, covers
 from kvstore.mesh.workloads import service_view
 
-__all__ = ("unusable_credentials",)
+__all__ = ("gateways_of", "unusable_credentials")
+
+
+def gateways_of(push: PushContext) -> tuple[RunningGateway, ...]:
+    """Returns the registered gateways."""
+    return running_gateways(
+        service_view(name, service.instances(), {})
+        for name, service in push.services.items()
+        if name.service == GATEWAY
+    )
 
 
 def unusable_credentials(
@@ -21,11 +30,7 @@ def unusable_credentials(
 ) -> Iterator[ExplainFinding]:
     """Yields a finding for each unusable credential. `listeners` are those with a route to the
     host."""
-    running = running_gateways(
-        service_view(name, service.instances(), {})
-        for name, service in push.services.items()
-        if name.service == GATEWAY
-    )
+    running = gateways_of(push)
     policies = push.policies
     references = [it for it in backend_references(policies, running) if covers(it.host, host.name)]
     for gateway, server in listeners:

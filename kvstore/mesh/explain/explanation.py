@@ -11,7 +11,7 @@ from kvstore.mesh.envoy.egress import blocking_policy
 from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.push_context import PushContext, TranslationContext, is_in_mesh
 from kvstore.mesh.explain.access import ConnectionAnalysis
-from kvstore.mesh.explain.credentials import unusable_credentials
+from kvstore.mesh.explain.credentials import gateways_of, unusable_credentials
 from kvstore.mesh.explain.descriptions import describe_traffic_policy
 from kvstore.mesh.explain.endpoint_slices import slice_findings
 from kvstore.mesh.explain.enforcers import RequestCheck
@@ -22,6 +22,7 @@ from kvstore.mesh.explain.routes import RouteSummary, missing, summarize_routes
 from kvstore.mesh.explain.tokens import tokens
 from kvstore.mesh.explain.verdicts import Verdict, finding_of
 from kvstore.mesh.gateway import Server
+from kvstore.mesh.gateway_selection import why_unserved
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.model import AnyDocument, Document
@@ -220,20 +221,27 @@ def at_gateways(
         yield ExplainFinding(
             "gateways", False, f"respond with 503 for maintenance: {message} ({routing})"
         )
-    lines: dict[str, None] = {}
+    lines: dict[ExplainFinding, None] = {}
     listeners = []
+    running = [each.labels for each in gateways_of(context.push)]
     is_described = bool(host.service or context.entry(host))
     for gateway in context.push.policies.gateways:
         proxy = Caller(gateway.name.namespace, gateway.spec.selector)
+        problem = why_unserved(gateway, running) if running else ""
         for server in gateway.spec.servers:
             for document, routes in bound_to(context.push.policies, gateway, server, proxy):
                 for text in _gateway_lines(
                     host, server, document, routes, is_described=is_described
                 ):
                     context.depend_on(document)
-                    lines[f"{text} ({document}, {gateway})"] = None
+                    line = (
+                        f"do not serve {gateway}: {problem}"
+                        if problem
+                        else f"{text} ({document}, {gateway})"
+                    )
+                    lines[ExplainFinding("gateways", not problem, line)] = None
                     listeners.append((gateway, server))
-    yield from (ExplainFinding("gateways", True, text) for text in lines)
+    yield from lines
     yield from unusable_credentials(context.push, host, listeners)
 
 

@@ -9,7 +9,7 @@ from kvstore.mesh.access import Action
 from kvstore.mesh.common_types import CREDENTIALS_LABEL, Labels, Match, Protocol, matches_labels
 from kvstore.mesh.envoy.node_metadata import GATEWAY_LABELS
 from kvstore.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
-from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners
+from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners, why_unserved
 from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.model import Document, SpecT, qualified_name
@@ -21,10 +21,8 @@ from kvstore.mesh.routing import HttpMatch, VirtualService
 __all__ = (
     "check_gateways",
     "why_no_credentials",
-    "why_unselected",
     "running_gateways",
     "serving",
-    "why_unserved",
 )
 
 _SERVICE: Final = "gateway"
@@ -70,25 +68,6 @@ def _user_written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[Spe
 def serving(gateway: Document[Gateway], running: Sequence[Labels]) -> list[Labels]:
     """Returns the labels of the running gateways that serve a Gateway."""
     return [each for each in running if serves_listeners(each, gateway)]
-
-
-def why_unserved(gateway: Document[Gateway], running: Sequence[Labels]) -> str:
-    """Returns why no running gateway serves a Gateway, or an empty string if one does."""
-    if serving(gateway, running):
-        return ""
-    return why_unselected(gateway.spec.selector, running) or (
-        "the gateways that it selects serve only other Gateways (--gateway); start another one"
-    )
-
-
-def why_unselected(selector: Labels, running: Sequence[Labels]) -> str:
-    """Returns why a selector matches no running gateway, or an empty string."""
-    if not running:
-        return "no gateway is running; start one: kvstore gateway run"
-    if any(matches_labels(selector, each) for each in running):
-        return ""
-    flags = " ".join(f"--label {name}={value}" for name, value in selector.items())
-    return f"selector matches no running gateway; start one: kvstore gateway run {flags}"
 
 
 _WITHOUT_NAMES: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)

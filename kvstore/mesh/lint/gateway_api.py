@@ -10,7 +10,8 @@ from kvstore.mesh.common_types import GATEWAY_NAME, Protocol
 from kvstore.mesh.gateway_api.conditions import PROGRAMMED, ResourceCondition
 from kvstore.mesh.gateway_api.descriptions import failure_of
 from kvstore.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
-from kvstore.mesh.lint.gateway import running_gateways, serving, why_no_credentials, why_unserved
+from kvstore.mesh.gateway_selection import why_unserved
+from kvstore.mesh.lint.gateway import running_gateways, serving, why_no_credentials
 from kvstore.mesh.lint.host_index import HostDirectory
 from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import AnyDocument, Document, by_age, of_kind

@@ -22,6 +22,7 @@ from kvstore.mesh.gateway_reports import (
     certificate_error,
     credential_error,
 )
+from kvstore.mesh.gateway_selection import why_unselected
 from kvstore.mesh.model import Document
 from kvstore.mesh.status.context import (
     FALSE,
@@ -90,7 +91,7 @@ def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext)
     elif states:
         programmed = _programmed(states)
     else:
-        programmed = _acknowledged(processes, context.revisions.get(gateway.key, 0), context)
+        programmed = _acknowledged(gateway, context.revisions.get(gateway.key, 0), context)
 
     conditions = [accepted, programmed, worst(RESOLVED, _references(gateway, own, context))]
     validations = (gateway.spec.validation, *gateway.spec.validation_by_port.values())
@@ -217,7 +218,7 @@ def _listener(bound: BoundListener, context: StatusContext) -> _ListenerState:
         accepted = failed(ACCEPTED, "PortUnavailable", error)
         programmed = failed(PROGRAMMED, "Invalid", error)
     else:
-        programmed = _listener_programmed(bound, processes, context)
+        programmed = _listener_programmed(bound, context)
     conflicted = StatusCondition(CONFLICTED, FALSE, "NoConflicts")
     return _ListenerState(bound, accepted, resolved, programmed, conflicted)
 
@@ -245,9 +246,7 @@ def _port_errors(
             yield f"gateway {each.id} cannot serve port {listener.port}: {error}"
 
 
-def _listener_programmed(
-    bound: BoundListener, processes: Sequence[RunningGateway], context: StatusContext
-) -> StatusCondition:
+def _listener_programmed(bound: BoundListener, context: StatusContext) -> StatusCondition:
     """Returns a listener's `Programmed` condition.
 
     A TCP, TLS or UDP port opens with its first route, so that route must be acknowledged too. The
@@ -255,10 +254,10 @@ def _listener_programmed(
     """
     revision = _revision(bound, context)
     if bound.listener.protocol in (Protocol.HTTP, Protocol.HTTPS):
-        return _acknowledged(processes, revision, context)
+        return _acknowledged(bound.gateway, revision, context)
     routes = context.policies.gateway_api.attached.get(bound.name, ())
     first = min((context.revisions.get(each.key, 0) for each in routes), default=0)
-    found = _acknowledged(processes, max(revision, first), context)
+    found = _acknowledged(bound.gateway, max(revision, first), context)
     if found.status == TRUE and not routes:
         return found._replace(
             message=f"{found.message}; it accepts no traffic until it has a route"
@@ -279,10 +278,12 @@ def _revision(bound: BoundListener, context: StatusContext) -> int:
 
 
 def _acknowledged(
-    processes: Sequence[RunningGateway], revision: int, context: StatusContext
+    gateway: Document[KubernetesGateway], revision: int, context: StatusContext
 ) -> StatusCondition:
+    processes = context.processes_of(gateway)
     if not processes:
-        message = "no healthy gateway serves it: start one with `kvstore gateway run`"
+        running = [each.labels for each in context.gateways]
+        message = why_unselected(gateway.spec.selector, running, is_istio=False)
         return failed(PROGRAMMED, "Pending", message)
     acks = [context.acks.by_node.get(_node(each)) for each in processes]
     if count := sum(ack.revision >= revision for ack in acks if ack):

@@ -175,6 +175,24 @@ def test_traffic_without_an_instance_is_reported() -> None:
     )
 
 
+def test_a_gateway_that_is_unserved_because_of_its_labels_is_reported() -> None:
+    server = "{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*']}"
+    selector = "{istio: ingressgateway, team: shop}"
+    edge = document("gw", f"selector: {selector}\nservers: [{server}]", "edge")
+    to = "http: [{route: [{destination: {host: payment}}]}]"
+    policies = Policies([edge, document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{to}")])
+
+    def finding(team: str) -> Any:
+        labels = {"istio": "ingressgateway", "team": team}
+        running = services(instance("gateway", 1, "eu/a", metadata=labels))
+        found = explain(PushContext(policies, {**SHOP, **running}), "payment", "shop", "order")
+        return topics(found)["gateways"]
+
+    assert finding("shop")[0] is True
+    cause = "selector matches no running gateway; start one: kvstore gateway run --label team=shop"
+    assert finding("bank") == (False, f"do not serve Gateway shop/edge: {cause}")
+
+
 def test_gateway_routes_are_reported() -> None:
     port = "{number: 80, name: http, protocol: HTTP}"
     edge = document("gw", f"servers: [{{port: {port}, hosts: ['*.b.c']}}]", "edge")

@@ -6,8 +6,7 @@ import pytest
 import yaml
 
 from kvstore.mesh.common_types import GATEWAY_LABELS
-from kvstore.mesh.gateway_selection import DEDICATED_LABEL
-from kvstore.mesh.lint.gateway import why_unserved
+from kvstore.mesh.gateway_selection import DEDICATED_LABEL, why_unserved
 from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies

@@ -169,6 +169,25 @@ def test_programmed_requires_an_acknowledgement(changes: dict[str, Any], expecte
     assert bool(unmet(status, "Programmed", "True")) is bool(expected)
 
 
+@pytest.mark.parametrize("listeners", [[listener()], []])
+def test_an_unserved_gateway_names_the_cause(listeners: list[Any]) -> None:
+    def problems(labels: dict[str, str], *running: dict[str, str]) -> str:
+        manifest = gateway(infrastructure={"labels": labels})
+        manifest["spec"]["listeners"] = listeners
+        (status,) = statuses(manifest, gateways=[replace(PROCESS, labels=it) for it in running])
+        (programmed,) = (it for it in status["conditions"] if it["type"] == "Programmed")
+        (problem,) = summarize(status).problems
+        assert programmed["message"] in problem
+        return str(programmed["message"])
+
+    labels, start = {"team": "shop"}, "start one: kvstore gateway run --label team=shop"
+    assert problems(labels, {"team": "bank"}) == (
+        f"no running gateway has the labels in spec.infrastructure.labels; remove them, or {start}"
+    )
+    assert problems(labels) == f"no gateway is running; {start}"
+    assert "(--gateway)" in problems(labels, {**labels, "kvstore/gateway": "shop/other"})
+
+
 def to(**backend: Any) -> dict[str, Any]:
     return {"backendRefs": [{"name": "payment", "port": 80, **backend}]}
 
