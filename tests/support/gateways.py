@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ class FakeAuthorizer:
     def __init__(self) -> None:
         self.requests: list[Any] = []
         self.is_down = False
+        self.wait_s = 0.0
 
     def register(self, server: Any) -> None:
         from envoy.service.auth.v3 import external_auth_pb2_grpc
@@ -47,6 +49,7 @@ class FakeAuthorizer:
 
         if self.is_down:
             context.abort(StatusCode.UNAVAILABLE, "not today")
+        time.sleep(self.wait_s)
         self.requests.append(request.attributes)
         api_key = request.attributes.request.http.headers.get("x-api-key", "")
         service = request.attributes.context_extensions.get("service", "")
@@ -70,12 +73,14 @@ class Gateway:
         ports: Mapping[str, int | Iterable[Instance]],
         documents: str = "",
         collector: int = 0,
+        reads_reports: bool = False,
         **more: Any,
     ) -> None:
         """Starts the gateway.
 
         `ports` maps each service to a local port or to its instances. `collector` is the port of a
-        trace collector. `more` holds extra fields of the node's `gateway` object.
+        trace collector. With `reads_reports`, as under a current agent, a policy does not change
+        the listeners. `more` holds extra fields of the node's `gateway` object.
         """
         self.keys = FakeAuthorizer()
         self.services = services(
@@ -93,6 +98,8 @@ class Gateway:
         (self.port,) = free_ports(1)
         listen = (f"127.0.0.1:{self.port}", *more.pop("listen", ()))
         node = gateway_metadata(*listen, **more)
+        if reads_reports:
+            node["reads_reports"] = True
         if collector:
             node["tracing"] = {"format": "zipkin", "cluster": "tracing"}
         self.envoy = Envoy(directory, self.discovery, node, "shop/gateway/1", collector)

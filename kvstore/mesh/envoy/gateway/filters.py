@@ -18,6 +18,7 @@ from envoy.config.accesslog.v3.accesslog_pb2 import (
     AccessLogFilter,
     AndFilter,
     ComparisonFilter,
+    ExtensionFilter,
     ResponseFlagFilter,
     StatusCodeFilter,
 )
@@ -27,6 +28,7 @@ from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.listener.v3.listener_components_pb2 import Filter
 from envoy.config.route.v3.route_components_pb2 import Route
+from envoy.extensions.access_loggers.filters.cel.v3.cel_pb2 import ExpressionFilter
 from envoy.extensions.common.matching.v3.extension_matcher_pb2 import ExtensionWithMatcher
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.composite.v3.composite_pb2 import ExecuteFilterAction
@@ -48,7 +50,6 @@ from xds.type.v3.typed_struct_pb2 import TypedStruct
 from kvstore.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.mesh.envoy.connection_reports import request_reports
 from kvstore.mesh.envoy.filters import manager
-from kvstore.mesh.envoy.gateway.local_rate_limit import RATE_LIMITED_REPLY
 from kvstore.mesh.envoy.limits import GATEWAY_HEADERS_MS, GATEWAY_IDLE_MS, HEADERS_KIB
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.node_metadata import XdsClient
@@ -57,6 +58,7 @@ from kvstore.mesh.envoy.request_rules import composite_filter, set_action
 __all__ = (
     "BODY_FILTER",
     "NO_ROUTE",
+    "RATE_LIMITED_REPLY",
     "RETRY_HEADER",
     "REPLIES",
     "body_limit",
@@ -67,9 +69,7 @@ __all__ = (
 
 BODY_FILTER: Final = "body_limit"
 _BODY_LIMIT: Final = (
-    (
     "type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit"
-)
 )
 RETRY_HEADER: Final = "x-envoy-retry-on"
 """The header that makes Envoy retry a request. A route that removes it uses only its own retry
@@ -172,6 +172,28 @@ def _reply(
     )
 
 
+def _reply_by_details(details: str, error: str, message: str, remedy: str) -> http.ResponseMapper:
+    """Builds a mapper for the local replies of a filter that has set no response flag."""
+    body = {"error": error, "message": message, "do": remedy}
+    is_match = ExpressionFilter(expression=f'response.code_details == "{details}"')
+    return http.ResponseMapper(
+        filter=AccessLogFilter(
+            extension_filter=ExtensionFilter(
+                name="envoy.access_loggers.extension_filters.cel", typed_config=packed(is_match)
+            )
+        ),
+        body_format_override=SubstitutionFormatString(
+            json_format=struct(body), content_type="application/json"
+        ),
+    )
+
+
+RATE_LIMITED_REPLY: Final = _reply_by_details(
+    "local_rate_limited",
+    "too_often",
+    "rate limit exceeded for requests without an API key",
+    "retry later, or send an API key",
+)
 REPLIES: Final = http.LocalReplyConfig(
     mappers=[
         # Responses from a CUSTOM authorizer are left unchanged.
@@ -185,6 +207,12 @@ REPLIES: Final = http.LocalReplyConfig(
         _reply("UF UC LR UR", "no_answer", "the connection to the service failed or was reset"),
         _reply("UO", "too_busy", "the service has reached its limit of concurrent requests"),
         RATE_LIMITED_REPLY,
+        _reply_by_details(
+            "request_payload_too_large",
+            "too_large",
+            "the request body exceeds the size limit",
+            "send a smaller request body",
+        ),
         _reply("UT", "too_late", "the request to the service timed out", status=504),
         _reply("NR", *NO_ROUTE, status=_NOT_FOUND),
     ]

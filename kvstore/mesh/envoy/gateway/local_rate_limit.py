@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from envoy.config.accesslog.v3.accesslog_pb2 import AccessLogFilter, ExtensionFilter
 from envoy.config.core.v3.base_pb2 import RuntimeFractionalPercent
-from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.route.v3.route_components_pb2 import RateLimit, Route
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
-from envoy.extensions.access_loggers.filters.cel.v3.cel_pb2 import ExpressionFilter
 from envoy.extensions.common.ratelimit.v3.ratelimit_pb2 import (
     LocalRateLimitDescriptor,
     RateLimitDescriptor,
@@ -28,13 +25,13 @@ from envoy.type.v3.percent_pb2 import FractionalPercent
 from envoy.type.v3.token_bucket_pb2 import TokenBucket
 
 from kvstore.mesh.envoy.filters import http_filter
-from kvstore.mesh.envoy.messages import boolean, duration, number, packed, struct
+from kvstore.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.mesh.gateway import GatewayAnnotations, Rate
 from kvstore.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
 from kvstore.mesh.model import Document
 from kvstore.mesh.routing import VirtualService
 
-__all__ = ("RATE_LIMITED_REPLY", "add_rate_limits", "add_token_buckets", "rate_limit_filter")
+__all__ = ("add_rate_limits", "add_token_buckets", "rate_limit_filter")
 
 _FILTER: Final = "envoy.filters.http.local_ratelimit"
 _ALL, _EACH = "document", "document_by_address"
@@ -42,30 +39,6 @@ _ADDRESS: Final = "masked_remote_address"
 _ALWAYS: Final = RuntimeFractionalPercent(default_value=FractionalPercent(numerator=100))
 _MANY: Final = 2**32 - 1
 _SECOND_MS: Final = 1_000
-
-
-def _rate_limited_reply() -> http.ResponseMapper:
-    """Builds the local reply mapper for rate-limited requests. Their response flag is not yet set
-    at that point."""
-    body = {
-        "error": "too_often",
-        "message": "rate limit exceeded for requests without an API key",
-        "do": "retry later, or send an API key",
-    }
-    is_limited = ExpressionFilter(expression='response.code_details == "local_rate_limited"')
-    return http.ResponseMapper(
-        filter=AccessLogFilter(
-            extension_filter=ExtensionFilter(
-                name="envoy.access_loggers.extension_filters.cel", typed_config=packed(is_limited)
-            )
-        ),
-        body_format_override=SubstitutionFormatString(
-            json_format=struct(body), content_type="application/json"
-        ),
-    )
-
-
-RATE_LIMITED_REPLY: Final = _rate_limited_reply()
 
 
 def rate_limit_filter() -> http.HttpFilter:
