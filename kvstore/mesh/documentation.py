@@ -87,11 +87,42 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 * At a gateway, a new RequestAuthentication applies to new connections. On older ones, rules that
   require a token deny all requests. Envoy drains those connections within ten minutes, and does the
   same to all TCP connections when a rule for the gateway changes.
-* Once any rule matches on paths, `//a` and `/%2Fa` are normalized to `/a`. On a connection opened
-  earlier, such a path gets 403.
+* When a sidecar gets its first rule on paths, it [normalizes](#path-normalization) them on new
+  connections. On a connection opened earlier, a path such as `//a` gets 403.
 * In a container without the `SYS_PTRACE` capability, the agent cannot close individual connections.
   To disconnect a denied caller it replaces its Envoy, which closes all inbound and outbound
   connections of the instance within 30 seconds.
+
+## Path normalization
+
+Some applications read `//admin` or `/public/..%2Fadmin` as `/admin`, and others need `%2F`
+unchanged. `meshConfig.pathNormalization.normalization` in the [IstioOperator](#istiooperator)
+selects the path that rules, routes and applications see. The query is never changed.
+
+| type | `/a/./b%2Fc//d` becomes | effect |
+|---|---|---|
+| `NONE` | `/a/./b%2Fc//d` | none |
+| `BASE` | `/a/b%2Fc//d` | resolves dot segments, backslashes and escapes such as `%61` |
+| `MERGE_SLASHES` | `/a/b%2Fc/d` | also merges slashes |
+| `DECODE_AND_MERGE_SLASHES` | `/a/b/c/d` | also decodes `%2F` and `%5C` to `/` |
+
+The default is `BASE`, but `DECODE_AND_MERGE_SLASHES` where a check depends on the path:
+
+* at a sidecar, if any of its AuthorizationPolicies has `paths` or `notPaths`;
+* at a gateway, for the hosts and ports that such a rule can match. Limit the rule with `hosts` or
+  `targetRefs` to leave the other hosts alone;
+* at a gateway, for a host whose routes match on paths and differ in API key requirements, rate
+  limits, body limits or token claims, or reject some paths with a 4xx `directResponse`.
+
+Unlike in Istio, a weaker type cannot bypass a check. A path gets 403 if an application could
+resolve it to one that the check treats differently. With `BASE` and a rule for `/files/*`,
+`/files/a%2Fb` is forwarded unchanged, but `/files%2Fa` and `/a/..%2Ffiles/b` are denied. A suffix,
+template or regular expression makes every `//`, `%2F` and `%5C` ambiguous.
+
+A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
+has a route that matches on paths and needs no API key.
+
+Upgrade all members before you set the type, because older ones ignore it and do not store it.
 
 ## JWT signing keys
 

@@ -20,6 +20,7 @@ __all__ = (
     "REPORT_PATH_CHARS_MAX",
     "STREAM_REPORT_INTERVAL_S",
     "NUMBER_MAX",
+    "PATH_PREFIXES_CHARS_MAX",
     "REGEX_CACHE_SIZE",
     "PROBLEMS_MAX",
     "REGEX_CHARS_MAX",
@@ -79,5 +80,8 @@ REPORT_HOST_CHARS_MAX: Final = 512
 REPORT_PATH_CHARS_MAX: Final = 4_096
 """Lengths to which the host and path are truncated in these reports, to bound the lines that the
 agent reads."""
+PATH_PREFIXES_CHARS_MAX: Final = 2_000
+"""Limit on the path prefixes in the regular expression for ambiguous paths, so that Envoy accepts
+it. Beyond that, all unnormalized paths are ambiguous."""
 REGEX_CACHE_SIZE: Final = 4_096
 """Number of regular expression results to cache."""

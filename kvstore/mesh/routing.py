@@ -127,6 +127,12 @@ class HttpMatch:
     stat_prefix: str = ""
 
     @property
+    def paths(self) -> list[StringMatch]:
+        """The patterns that only some paths match."""
+        patterns = (self.uri, self.headers.get(":path"), self.without_headers.get(":path"))
+        return [each for each in patterns if each and each not in _ALL_PATHS]
+
+    @property
     def is_catch_all(self) -> bool:
         """Whether this matches every request from every caller."""
         if self.uri is not None and self.uri not in _ALL_PATHS:

@@ -13,6 +13,7 @@ from typing import Final
 from kvstore.mesh.common_types import StringMatch
 from kvstore.mesh.egress_policy import OutboundMode
 from kvstore.mesh.names import ROOT_NAMESPACE, DocumentName, Host
+from kvstore.mesh.path_normalization import PathNormalization
 from kvstore.mesh.routing import Retries
 
 __all__ = (
@@ -100,6 +101,7 @@ class MeshSettings:
     """Trust domains treated as equivalent to the mesh's own."""
     outbound_traffic_policy: OutboundMode = OutboundMode.ALLOW_ANY
     extension_providers: tuple[Provider, ...] = ()
+    path_normalization: PathNormalization = PathNormalization.DEFAULT
 
     @property
     def domain_aliases(self) -> tuple[str, ...]:

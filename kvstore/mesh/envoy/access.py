@@ -20,13 +20,8 @@ from typing import Final
 from envoy.config.listener.v3.listener_components_pb2 import Filter
 from envoy.config.rbac.v3.rbac_pb2 import RBAC, Permission, Policy, Principal
 from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
-from envoy.extensions.filters.network.http_connection_manager.v3 import (
-    http_connection_manager_pb2 as http,
-)
 from envoy.extensions.filters.network.rbac.v3 import rbac_pb2 as stream_rules
 from envoy.type.matcher.v3.path_pb2 import PathMatcher
-from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
-from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.access import (
     Action,
@@ -39,12 +34,14 @@ from kvstore.mesh.access import (
 from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy import principals
 from kvstore.mesh.envoy.authorizers import ExternalCheck, unchecked
+from kvstore.mesh.envoy.filters import PATH_OPTIONS
 from kvstore.mesh.envoy.matching import header_match, text_match
 from kvstore.mesh.envoy.messages import Message, packed
 from kvstore.mesh.envoy.node_metadata import Inbound
 from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.tokens import authentication
 from kvstore.mesh.model import Document
+from kvstore.mesh.path_normalization import PathNormalization, ambiguous_requests, path_scopes
 from kvstore.mesh.precedence import (
     authorization_policies_of,
     jwt_rules_of,
@@ -282,23 +279,8 @@ def _caller(condition: Condition, value: StringMatch, namespace: str) -> Princip
             return principals.request_principal(value)
 
 
-NORMALIZE_PATHS: Final = {
-    "merge_slashes": True,
-    "path_with_escaped_slashes_action": http.HttpConnectionManager.UNESCAPE_AND_FORWARD,
-}
+NORMALIZE_PATHS: Final = PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
 """Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
-_UNNORMALIZED_PATH: Final = Policy(
-    permissions=[
-        Permission(
-            url_path=PathMatcher(
-                path=StringMatcher(safe_regex=RegexMatcher(regex="(?i).*(//|%2f|%5c).*"))
-            )
-        )
-    ],
-    principals=[Principal(any=True)],
-)
-"""Matches paths that these options would normalize. A connection opened before any rule matched on
-paths lacks the options, so a rule for `/admin` would miss `//admin`."""
 _PLAINTEXT: Final = Policy(
     permissions=[Permission(any=True)],
     principals=[principals.none_of([principals.WITH_CERTIFICATE])],
@@ -315,27 +297,23 @@ class InboundPolicies:
     def __init__(self, context: TranslationContext, inbound: Inbound) -> None:
         self._context = context
         self._inbound = inbound
+        self._ports = (inbound.port, inbound.to.port)
+        self._normalization = context.push.policies.settings.path_normalization
         self._documents = authorization_policies_of(
             context.push.policies, context.client.namespace, context.caller.labels
         )
         for each in self._documents:
             context.depend_on(each)
 
-    def rules(
-        self, *, sees_requests: bool, is_strict: bool = False, is_split: bool = False
-    ) -> list[RbacRules]:
+    def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
         """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
-        certificate, and `is_split` that requirements differ by path."""
+        certificate."""
         denied = {}
         if is_strict:
             denied["plain"] = _PLAINTEXT
-        enforced = [
-            each
-            for each in self._documents
-            if not each.spec.dry_run and each.spec.action is not Action.AUDIT
-        ]
-        if sees_requests and (is_split or matches_on_paths(enforced)):
-            denied["another-way"] = _UNNORMALIZED_PATH
+        specs = (each.spec for each in self._documents if sees_requests)
+        for at, rule in enumerate(ambiguous_requests(specs, self._ports, self._normalization)):
+            denied[f"ambiguous-path[{at}]"] = _policy(rule, self._inbound, "")
         if sees_requests:
             denied.update(unchecked(self.external_checks(sees_requests=True)))
         documents = [each for each in self._documents if not self._authorizer(each, sees_requests)]
@@ -369,10 +347,16 @@ class InboundPolicies:
         return settings.spec.authorizer(spec.provider, is_http=sees_requests)
 
     @property
-    def paths(self) -> dict[str, Message]:
-        """The connection manager options for path normalization, if authorization depends on
-        paths."""
-        return dict(NORMALIZE_PATHS) if matches_on_paths(self._documents) else {}
+    def paths(self) -> Mapping[str, Message]:
+        """A sidecar's connection manager options for path normalization."""
+        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._documents):
+            return NORMALIZE_PATHS
+        return PATH_OPTIONS[self._normalization]
+
+    @property
+    def path_scopes(self) -> Iterable[AuthorizationRule]:
+        """The hosts for which a rule depends on the path."""
+        return path_scopes((each.spec for each in self._documents), self._ports)
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
         """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
@@ -382,9 +366,8 @@ class InboundPolicies:
         )
         for each in documents:
             context.depend_on(each)
-        ports = (self._inbound.port, self._inbound.to.port)
         rules = jwt_rules_of(
-            context.push.policies, context.client.namespace, context.caller.labels, ports
+            context.push.policies, context.client.namespace, context.caller.labels, self._ports
         )
         found = authentication(
             rules.common, rules.by_host, agent_fetches=context.client.fetches_keys

@@ -7,7 +7,7 @@ tokens are never logged.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from envoy.config.accesslog.v3.accesslog_pb2 import AccessLog
@@ -43,9 +43,11 @@ from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
+from kvstore.mesh.path_normalization import PathNormalization
 
 __all__ = (
     "DNS_CACHE",
+    "PATH_OPTIONS",
     "grpc_web",
     "http_filter",
     "manager",
@@ -58,6 +60,17 @@ __all__ = (
 
 DNS_CACHE: Final = DnsCacheConfig(name="passthrough", dns_lookup_family=Cluster.V4_PREFERRED)
 """The DNS cache for hosts outside the mesh."""
+PATH_OPTIONS: Final[Mapping[PathNormalization, Mapping[str, Message]]] = {
+    PathNormalization.DEFAULT: {},
+    PathNormalization.NONE: {"normalize_path": boolean(False)},
+    PathNormalization.BASE: {},
+    PathNormalization.MERGE_SLASHES: {"merge_slashes": True},
+    PathNormalization.DECODE_AND_MERGE_SLASHES: {
+        "merge_slashes": True,
+        "path_with_escaped_slashes_action": http.HttpConnectionManager.UNESCAPE_AND_FORWARD,
+    },
+}
+"""The connection manager options for each type of normalization."""
 _IGNORED_UPGRADES: Final = StringMatcher(safe_regex=RegexMatcher(regex="[^Ww].*"))
 """Matches the `Upgrade` offers that are removed, so that the request is served as HTTP/1.1 instead
 of getting 403. Apache HttpClient 5.4 offers `TLS/1.2` by default. Only `websocket` must not match,
@@ -115,6 +128,7 @@ def manager(
     settings = {
         "stream_idle_timeout": duration(0),
         "access_log": request_log(client),
+        "normalize_path": boolean(True),
         "max_request_headers_kb": number(HEADERS_KIB_MAX),
         # Legacy clients use HTTP/1.0, as does Python for CONNECT requests.
         "http_protocol_options": Http1ProtocolOptions(
@@ -127,7 +141,6 @@ def manager(
     found = http.HttpConnectionManager(
         stat_prefix=flat(name),
         http_filters=[*filters, http_filter("router", Router())],
-        normalize_path=boolean(True),
         server_header_transformation=http.HttpConnectionManager.PASS_THROUGH,
         upgrade_configs=[
             http.HttpConnectionManager.UpgradeConfig(upgrade_type=each) for each in upgrades

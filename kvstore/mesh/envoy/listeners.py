@@ -38,6 +38,7 @@ from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.connection_reports import connection_reports, request_reports
 from kvstore.mesh.envoy.detection import detection_at, detection_of, outbound_obstacle
 from kvstore.mesh.envoy.filters import (
+    PATH_OPTIONS,
     grpc_web,
     manager,
     on_demand,
@@ -75,6 +76,7 @@ from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.routes import application_table
 from kvstore.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
 from kvstore.mesh.names import Host
+from kvstore.mesh.path_normalization import PathNormalization
 from kvstore.mesh.precedence import (
     mode_of,
     peer_authentication_of,
@@ -208,7 +210,8 @@ def outbound_listener(
     maker = TcpChainBuilder(context, name, port)
     needed = []
     if backend.port.protocol.is_http:
-        built = request_listener(name, at, context.client)
+        paths = context.push.policies.settings.path_normalization
+        built = request_listener(name, at, context.client, paths)
         needed.append(Reference(ResourceType.ROUTES, name))
     else:
         built = stream_listener(name, at, host, maker)
@@ -223,19 +226,27 @@ def outbound_listener(
     return built, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in maker.clusters)]
 
 
-def request_listener(name: str, at: Sequence[Address], client: XdsClient) -> Listener:
+def request_listener(
+    name: str, at: Sequence[Address], client: XdsClient, paths: PathNormalization
+) -> Listener:
     """Builds an outbound HTTP listener that uses the route configuration of the same name."""
     if client.tracing or client.access_log:
-        chain = FilterChain(filters=[manager(client, name, name, outbound_filters())])
+        chain = _request_chain(name, client, paths)
     else:
-        chain = _shared_chain(name)
+        chain = _shared_chain(name, paths)
     return _listener(name, at, TrafficDirection.OUTBOUND, [chain])
 
 
+def _request_chain(name: str, client: XdsClient, paths: PathNormalization) -> FilterChain:
+    return FilterChain(
+        filters=[manager(client, name, name, outbound_filters(), **PATH_OPTIONS[paths])]
+    )
+
+
 @lru_cache(CHAIN_CACHE_SIZE)
-def _shared_chain(name: str) -> FilterChain:
+def _shared_chain(name: str, paths: PathNormalization) -> FilterChain:
     """Builds the shared filter chain for sidecars without access logging or tracing."""
-    return FilterChain(filters=[manager(XdsClient(), name, name, outbound_filters())])
+    return _request_chain(name, XdsClient(), paths)
 
 
 def stream_listener(
@@ -245,10 +256,12 @@ def stream_listener(
     return _listener(name, at, TrafficDirection.OUTBOUND, list(maker.chains(host)))
 
 
-def proxy_listener(at: Address, client: XdsClient) -> Listener:
+def proxy_listener(at: Address, client: XdsClient, paths: PathNormalization) -> Listener:
     """Builds the listener for applications that use `http_proxy`."""
     filters = [*outbound_filters(), on_demand(), passthrough_filter()]
-    connection_manager = manager(client, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"))
+    connection_manager = manager(
+        client, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"), **PATH_OPTIONS[paths]
+    )
     return _listener(
         PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[connection_manager])]
     )

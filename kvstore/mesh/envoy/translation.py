@@ -283,7 +283,8 @@ class Translation:
         if client.dialect is Dialect.GRPC:
             return self._target(name, context)
         if name == PROXY and client.proxy:
-            built = listeners.proxy_listener(client.proxy, client)
+            paths = context.push.policies.settings.path_normalization
+            built = listeners.proxy_listener(client.proxy, client, paths)
             refers_to = (*_clusters([PASSTHROUGH]), Reference(ResourceType.ROUTES, PROXY))
         elif name == REDIRECTED and client.redirected:
             built = transparent_listener.redirected_listener(context, client.redirected)

@@ -120,10 +120,9 @@ class RequestCheck:
             principal,
             sni=(request.sni or None) if is_encrypted else "",
         )
-        notes = (each.spec.notes for each in self._policies.virtual_services)
         enforcer = self._enforcer(instance, connection)._replace(
             trusted_hops=self._policies.settings.num_trusted_proxies,
-            merges_slashes=any(each.open_routes or each.is_open is not None for each in notes),
+            is_gateway=True,
         )
         return decide(enforcer, request)
 

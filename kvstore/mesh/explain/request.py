@@ -14,6 +14,7 @@ from urllib.parse import parse_qs
 
 from kvstore.mesh.access import JwtRule, TokenHeader
 from kvstore.mesh.explain.rules import claim_values
+from kvstore.mesh.path_normalization import PathNormalization
 from kvstore.model.names import ValidationError
 
 __all__ = ("Authentication", "Request", "authenticate", "normalized_path", "parse_claims")
@@ -24,6 +25,7 @@ _CLOCK_SKEW_S: Final = 60
 """Envoy's tolerance for `exp` and `nbf`."""
 _PRINCIPAL: Final = re.compile(r"[^/]+/ns/[^/]+/sa/[^/]+")
 _ESCAPE: Final = re.compile(r"%([0-9A-Fa-f]{2})")
+_DOTS_WITH_PARAMETERS: Final = re.compile(r"(/\.\.?);[^/]*")
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9._~-]")
 _BEARER: Final = TokenHeader("authorization", "Bearer ")
 
@@ -80,15 +82,19 @@ def parse_claims(text: str | bytes) -> dict[str, Any]:
     return claims
 
 
-def normalized_path(path: str, *, merges_slashes: bool) -> str:
-    """Returns the path that rules see. `merges_slashes` also decodes `%2F` and `%5C`."""
+def normalized_path(path: str, mode: PathNormalization) -> str:
+    """Returns the path without its query after Envoy's normalization. `DEFAULT` is `BASE`."""
+    if mode is PathNormalization.NONE:
+        return path.partition("?")[0]
+    decodes = mode is PathNormalization.DECODE_AND_MERGE_SLASHES
 
     def decoded(escape: re.Match[str]) -> str:
         character = chr(int(escape[1], 16))
-        is_decoded = _UNRESERVED.match(character) or (merges_slashes and character in "/\\")
+        is_decoded = _UNRESERVED.match(character) or (decodes and character in "/\\")
         return character if is_decoded else escape[0]
 
-    segments = _ESCAPE.sub(decoded, path.partition("?")[0]).replace("\\", "/").split("/")[1:]
+    path = _DOTS_WITH_PARAMETERS.sub(r"\1", path.partition("?")[0])
+    segments = _ESCAPE.sub(decoded, path).replace("\\", "/").split("/")[1:]
     if segments[-1] in (".", ".."):
         segments.append("")
     resolved: list[str] = []
@@ -98,7 +104,7 @@ def normalized_path(path: str, *, merges_slashes: bool) -> str:
         elif segment != ".":
             resolved.append(segment)
     path = "/" + "/".join(resolved)
-    return re.sub("//+", "/", path) if merges_slashes else path
+    return re.sub("//+", "/", path) if decodes or mode is PathNormalization.MERGE_SLASHES else path
 
 
 # ---- tokens -------------------------------------------------------------------------------------

@@ -240,7 +240,7 @@ def matches(pattern: StringMatch, value: str) -> bool:
             return value.endswith(pattern.text)
         case Match.PRESENT:
             return True
-        case Match.REGEX:  # generated for the hostnames of a Gateway; users cannot write one
+        case Match.REGEX:  # generated for hostnames and ambiguous paths; users cannot write one
             return re.fullmatch(pattern.text, value) is not None
         case Match.TEMPLATE:
             parts = (_TEMPLATE_OPERATORS.get(it, re.escape(it)) for it in pattern.text.split("/"))

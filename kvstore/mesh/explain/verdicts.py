@@ -20,6 +20,7 @@ from kvstore.mesh.explain.rules import Attributes, Truth, evaluate, matches, mis
 from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
+from kvstore.mesh.path_normalization import PathNormalization, ambiguous_requests
 from kvstore.mesh.precedence import JwtRules
 from kvstore.mesh.settings import MeshSettings
 
@@ -67,8 +68,7 @@ class Enforcer(NamedTuple):
     """The service that the proxy belongs to."""
     trusted_hops: int = 1
     """How many entries of X-Forwarded-For it trusts, counted from the right."""
-    merges_slashes: bool = False
-    """Whether slashes are merged even if no policy matches on paths."""
+    is_gateway: bool = False
 
 
 class _Match(NamedTuple):
@@ -109,6 +109,9 @@ def decide(at: Enforcer, request: Request) -> Verdict:
             return verdict(Outcome.INVALID_TOKEN, token.remark, token.status)
         seen = replace(seen, headers={**token.headers, **_pseudo(request)}, claims=token.claims)
         remarks += filter(None, (token.remark,))
+        if policy := next((it for it in enforced if _is_ambiguous(at, it, seen)), None):
+            reason = f"the path is ambiguous for {policy}; see pathNormalization"
+            return verdict(Outcome.DENIED, reason, _FORBIDDEN)
     denied, allowed = _first_match(denying, seen), _first_match(allowing, seen)
     if denied.truth:
         return verdict(Outcome.DENIED, denied.reason, _FORBIDDEN)
@@ -119,6 +122,11 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     if undecided:
         return verdict(Outcome.UNKNOWN, undecided)
     return verdict(Outcome.ALLOWED, allowed.reason or "no ALLOW policy applies and no DENY matches")
+
+
+def _is_ambiguous(at: Enforcer, policy: _Policy, seen: Attributes) -> bool:
+    rules = ambiguous_requests([policy.spec], seen.ports, at.settings.path_normalization)
+    return any(evaluate(policy, rule, seen) for rule in rules)
 
 
 def _first_match(policies: Iterable[_Policy], seen: Attributes) -> _Match:
@@ -150,8 +158,12 @@ def _attributes(at: Enforcer, request: Request) -> Attributes:
     if 0 < at.trusted_hops <= len(forwarded):
         with suppress(ValueError):
             seen = replace(seen, remote_ip=str(ip_address(forwarded[-at.trusted_hops].strip())))
-    merges = at.merges_slashes or any(each.spec.matches_paths for each in at.policies)
-    path = normalized_path(request.path, merges_slashes=merges)
+    mode, path = at.settings.path_normalization, request.path
+    if mode is PathNormalization.DEFAULT and any(each.spec.matches_paths for each in at.policies):
+        # A gateway decodes in a second step, and not for hosts whose paths no rule examines.
+        path = normalized_path(path, mode) if at.is_gateway else path
+        mode = PathNormalization.DECODE_AND_MERGE_SLASHES
+    path = normalized_path(path, mode)
     return replace(seen, path=path, headers={**request.headers, **_pseudo(request)})
 
 

@@ -17,6 +17,7 @@ from kvstore.base.strict_yaml import SourceNode, node_from_json
 from kvstore.mesh.envoy.limits import TRUSTED_HOPS_MAX
 from kvstore.mesh.limits import HOST_CHARS_MAX
 from kvstore.mesh.names import ROOT_NAMESPACE
+from kvstore.mesh.path_normalization import PathNormalization
 from kvstore.mesh.schema.actions import RETRIES
 from kvstore.mesh.schema.fields import (
     Field,
@@ -28,7 +29,7 @@ from kvstore.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.mesh.schema.providers import PROVIDERS
-from kvstore.mesh.schema.scalars import TEXT, number
+from kvstore.mesh.schema.scalars import TEXT, choice, number
 from kvstore.mesh.schema.sidecar import OUTBOUND
 from kvstore.mesh.settings import NO_SETTINGS, SETTINGS_NAME, MeshSettings
 
@@ -168,7 +169,6 @@ _IGNORED: Final[Mapping[str, tuple[str, ...]]] = {
     "there is one cluster and one registry": (
         *("configSources", "serviceSettings", "serviceScopeConfigs", "discoverySelectors"),
     ),
-    "paths are always normalized where authorization depends on them": ("pathNormalization",),
 }
 """Ignored MeshConfig fields, by reason."""
 
@@ -203,6 +203,12 @@ def _root(node: SourceNode, _reader: Reader) -> str:
 
 
 _DOMAIN: Final = Scalar("domain", _domain)
+_PATHS: Final = Message(
+    "ProxyPathNormalization",
+    "",
+    lambda normalization=PathNormalization.DEFAULT: normalization,
+    (Field("normalization", choice(PathNormalization), "for all sidecars and gateways"),),
+)
 
 
 def _settings(
@@ -226,6 +232,7 @@ _MESH_CONFIG: Final = Message(
         Field("defaultConfig", _PROXY, "for all proxies", "num_trusted_proxies"),
         Field("defaultHttpRetryPolicy", RETRIES, "for routes without `retries`"),
         Field("outboundTrafficPolicy", OUTBOUND, "default where no Sidecar sets it"),
+        Field("pathNormalization", _PATHS, "see [Path normalization](#path-normalization)"),
         Field(
             "trustDomain",
             _DOMAIN,

@@ -20,6 +20,41 @@ gateway:
                 resource_api_version: V3
               route_config_name: edge|8080
             http_filters:
+              - name: normalize_path
+                typed_config:
+                  extension_config:
+                    name: normalize_path
+                    typed_config:
+                      default_source_code:
+                        inline_string: "\nfunction envoy_on_request(handle)\n  local headers = handle:headers()\n\
+                          \  local path, query = (headers:get(\":path\") or \"\"):match(\"^(/[^?]*)(.*)$\"\
+                          )\n  if not path then return end\n  local segments, ends_with_dots = {},\
+                          \ false\n  for each in path:gsub(\"%%2[Ff]\", \"/\"):gsub(\"%%5[Cc]\", \"\
+                          /\"):gmatch(\"/([^/]*)\") do\n    ends_with_dots = each == \".\" or each\
+                          \ == \"..\"\n    if each == \"..\" then\n      table.remove(segments)\n\
+                          \    elseif each ~= \".\" then\n      segments[#segments + 1] = each\n \
+                          \   end\n  end\n  path = \"/\" .. table.concat(segments, \"/\") .. (ends_with_dots\
+                          \ and \"/\" or \"\")\n  headers:replace(\":path\", path:gsub(\"//+\", \"\
+                          /\") .. query)\nend\n"
+                  xds_matcher:
+                    matcher_list:
+                      matchers:
+                        - predicate:
+                            not_matcher:
+                              single_predicate:
+                                input:
+                                  name: :path
+                                  typed_config:
+                                    header_name: :path
+                                value_match:
+                                  safe_regex:
+                                    google_re2: {}
+                                    regex: (?i)[^?]*(//|%2f|%5c).*
+                          on_match:
+                            action:
+                              name: skip
+                              typed_config: {}
+                disabled: true
               - name: key_in_url
                 typed_config:
                   default_source_code:
@@ -133,17 +168,16 @@ gateway:
                 typed_config: {}
               - name: access.allow
                 typed_config: {}
-              - name: envoy.filters.http.buffer
+              - name: body_limit
                 typed_config:
-                  max_request_bytes: 1
-                disabled: true
-              - name: body_size
-                typed_config:
-                  default_source_code:
-                    inline_string: "\nfunction envoy_on_request(handle)\n  local size = tonumber(handle:headers():get(\"\
-                      content-length\") or 0)\n  local most = tonumber(handle:filterContext():get(\"\
-                      most\") or size)\n  if size > most then handle:respond({[\":status\"] = \"413\"\
-                      }, \"Payload Too Large\") end\nend\n"
+                  extension_config:
+                    name: body_limit
+                    typed_config: {}
+                  xds_matcher:
+                    on_no_match:
+                      action:
+                        name: skip
+                        typed_config: {}
                 disabled: true
               - name: envoy.filters.http.fault
                 typed_config: {}
@@ -182,6 +216,9 @@ gateway:
             http_protocol_options:
               accept_http_10: true
               default_host_for_http_10: '8080'
+              ignore_http_11_upgrade:
+                - safe_regex:
+                    regex: '[^Ww].*'
             access_log:
               - name: lasting
                 filter:
@@ -320,6 +357,17 @@ gateway:
                       do: retry later, or send an API key
                       error: too_often
                       message: rate limit exceeded for requests without an API key
+                    content_type: application/json
+                - filter:
+                    extension_filter:
+                      name: envoy.access_loggers.extension_filters.cel
+                      typed_config:
+                        expression: response.code_details == "request_payload_too_large"
+                  body_format_override:
+                    json_format:
+                      do: send a smaller request body
+                      error: too_large
+                      message: the request body exceeds the size limit
                     content_type: application/json
                 - filter:
                     and_filter:

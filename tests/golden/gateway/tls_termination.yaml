@@ -63,12 +63,6 @@ spec:
 
 # expected
 gateway:
-  listener edge|8080:
-    default_filter_chain:
-      filters:
-        - typed_config:
-            merge_slashes: true
-            path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
   routes edge|8080:
     virtual_hosts:
       - name: shop.example.com
@@ -107,12 +101,12 @@ gateway:
           rules:
             action: DENY
             policies:
-              another-way:
+              ambiguous-path[0]:
                 permissions:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c).*
+                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:
@@ -125,6 +119,25 @@ gateway:
                       direct_remote_ip:
                         address_prefix: 10.0.0.0
                         prefix_len: 8
+      normalize_path:
+        xds_matcher:
+          matcher_list:
+            matchers:
+              - predicate:
+                  not_matcher:
+                    single_predicate:
+                      input:
+                        name: :path
+                        typed_config:
+                          header_name: :path
+                      value_match:
+                        safe_regex:
+                          google_re2: {}
+                          regex: (?i)[^?]*(//|%2f|%5c).*
+                on_match:
+                  action:
+                    name: skip
+                    typed_config: {}
   listener edge|8443:
     filter_chains:
       - filter_chain_match:
@@ -141,6 +154,41 @@ gateway:
                   resource_api_version: V3
                 route_config_name: edge|8443|shop/edge|https
               http_filters:
+                - name: normalize_path
+                  typed_config:
+                    extension_config:
+                      name: normalize_path
+                      typed_config:
+                        default_source_code:
+                          inline_string: "\nfunction envoy_on_request(handle)\n  local headers = handle:headers()\n\
+                            \  local path, query = (headers:get(\":path\") or \"\"):match(\"^(/[^?]*)(.*)$\"\
+                            )\n  if not path then return end\n  local segments, ends_with_dots = {},\
+                            \ false\n  for each in path:gsub(\"%%2[Ff]\", \"/\"):gsub(\"%%5[Cc]\"\
+                            , \"/\"):gmatch(\"/([^/]*)\") do\n    ends_with_dots = each == \".\" or\
+                            \ each == \"..\"\n    if each == \"..\" then\n      table.remove(segments)\n\
+                            \    elseif each ~= \".\" then\n      segments[#segments + 1] = each\n\
+                            \    end\n  end\n  path = \"/\" .. table.concat(segments, \"/\") .. (ends_with_dots\
+                            \ and \"/\" or \"\")\n  headers:replace(\":path\", path:gsub(\"//+\",\
+                            \ \"/\") .. query)\nend\n"
+                    xds_matcher:
+                      matcher_list:
+                        matchers:
+                          - predicate:
+                              not_matcher:
+                                single_predicate:
+                                  input:
+                                    name: :path
+                                    typed_config:
+                                      header_name: :path
+                                  value_match:
+                                    safe_regex:
+                                      google_re2: {}
+                                      regex: (?i)[^?]*(//|%2f|%5c).*
+                            on_match:
+                              action:
+                                name: skip
+                                typed_config: {}
+                  disabled: true
                 - name: key_in_url
                   typed_config:
                     default_source_code:
@@ -254,17 +302,16 @@ gateway:
                   typed_config: {}
                 - name: access.allow
                   typed_config: {}
-                - name: envoy.filters.http.buffer
+                - name: body_limit
                   typed_config:
-                    max_request_bytes: 1
-                  disabled: true
-                - name: body_size
-                  typed_config:
-                    default_source_code:
-                      inline_string: "\nfunction envoy_on_request(handle)\n  local size = tonumber(handle:headers():get(\"\
-                        content-length\") or 0)\n  local most = tonumber(handle:filterContext():get(\"\
-                        most\") or size)\n  if size > most then handle:respond({[\":status\"] = \"\
-                        413\"}, \"Payload Too Large\") end\nend\n"
+                    extension_config:
+                      name: body_limit
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
                   disabled: true
                 - name: envoy.filters.http.fault
                   typed_config: {}
@@ -303,6 +350,9 @@ gateway:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: https
+                ignore_http_11_upgrade:
+                  - safe_regex:
+                      regex: '[^Ww].*'
               access_log:
                 - name: lasting
                   filter:
@@ -333,7 +383,6 @@ gateway:
               stream_idle_timeout: 3600s
               max_request_headers_kb: 60
               normalize_path: true
-              merge_slashes: true
               server_header_transformation: PASS_THROUGH
               local_reply_config:
                 mappers:
@@ -444,6 +493,17 @@ gateway:
                         message: rate limit exceeded for requests without an API key
                       content_type: application/json
                   - filter:
+                      extension_filter:
+                        name: envoy.access_loggers.extension_filters.cel
+                        typed_config:
+                          expression: response.code_details == "request_payload_too_large"
+                    body_format_override:
+                      json_format:
+                        do: send a smaller request body
+                        error: too_large
+                        message: the request body exceeds the size limit
+                      content_type: application/json
+                  - filter:
                       and_filter:
                         filters:
                           - response_flag_filter:
@@ -482,7 +542,6 @@ gateway:
                         message: no route of this host matches the request
                       content_type: application/json
               request_headers_timeout: 60s
-              path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
               strip_trailing_host_dot: true
               early_header_mutation_extensions:
                 - name: envoy.http.early_header_mutation.header_mutation
@@ -511,11 +570,6 @@ gateway:
     listener_filters:
       - name: envoy.filters.listener.tls_inspector
         typed_config: {}
-    default_filter_chain:
-      filters:
-        - typed_config:
-            merge_slashes: true
-            path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
   routes edge|8443|shop/edge|https:
     name: edge|8443|shop/edge|https
     virtual_hosts:
@@ -523,6 +577,42 @@ gateway:
         domains:
           - shop.example.com
         routes:
+          - match:
+              safe_regex:
+                regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
+            direct_response:
+              status: 403
+              body_format:
+                json_format:
+                  do: remove dot segments, and repeated or escaped slashes
+                  error: ambiguous_path
+                  message: the path could select another route once it is normalized
+                content_type: application/json
+            typed_per_filter_config:
+              envoy.filters.http.ext_authz:
+                disabled: true
+              envoy.filters.http.lua:
+                disabled: true
+              normalize_path:
+                xds_matcher:
+                  matcher_list:
+                    matchers:
+                      - predicate:
+                          not_matcher:
+                            single_predicate:
+                              input:
+                                name: :path
+                                typed_config:
+                                  header_name: :path
+                              value_match:
+                                safe_regex:
+                                  google_re2: {}
+                                  regex: (?i)[^?]*(//|%2f|%5c).*
+                        on_match:
+                          action:
+                            name: skip
+                            typed_config: {}
+            name: ambiguous_path
           - match:
               path: /health
             direct_response:
@@ -616,12 +706,18 @@ gateway:
             request_headers_to_remove:
               - x-api-key
             typed_per_filter_config:
-              body_size:
-                filter_context:
-                  most: '10000000'
-              envoy.filters.http.buffer:
-                buffer:
-                  max_request_bytes: 10000000
+              body_limit:
+                xds_matcher:
+                  on_no_match:
+                    action:
+                      name: check
+                      typed_config:
+                        typed_config:
+                          name: body_limit
+                          typed_config:
+                            type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
+                            value:
+                              max_request_bytes: '10000000'
               envoy.filters.http.ext_authz:
                 check_settings:
                   context_extensions:
@@ -730,12 +826,18 @@ gateway:
             request_headers_to_remove:
               - x-api-key
             typed_per_filter_config:
-              body_size:
-                filter_context:
-                  most: '10000000'
-              envoy.filters.http.buffer:
-                buffer:
-                  max_request_bytes: 10000000
+              body_limit:
+                xds_matcher:
+                  on_no_match:
+                    action:
+                      name: check
+                      typed_config:
+                        typed_config:
+                          name: body_limit
+                          typed_config:
+                            type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
+                            value:
+                              max_request_bytes: '10000000'
               envoy.filters.http.cors:
                 allow_origin_string_match:
                   - exact: https://www.example.com
@@ -805,12 +907,12 @@ gateway:
           rules:
             action: DENY
             policies:
-              another-way:
+              ambiguous-path[0]:
                 permissions:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c).*
+                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:
@@ -823,10 +925,31 @@ gateway:
                       direct_remote_ip:
                         address_prefix: 10.0.0.0
                         prefix_len: 8
-      body_size:
-        disabled: true
-      envoy.filters.http.buffer:
-        disabled: true
+      body_limit:
+        xds_matcher:
+          on_no_match:
+            action:
+              name: check
+              typed_config: {}
+      normalize_path:
+        xds_matcher:
+          matcher_list:
+            matchers:
+              - predicate:
+                  not_matcher:
+                    single_predicate:
+                      input:
+                        name: :path
+                        typed_config:
+                          header_name: :path
+                      value_match:
+                        safe_regex:
+                          google_re2: {}
+                          regex: (?i)[^?]*(//|%2f|%5c).*
+                on_match:
+                  action:
+                    name: skip
+                    typed_config: {}
       tokens:
         disabled: true
   cluster outbound|8080|v2|payment.shop:
@@ -959,12 +1082,12 @@ gateway:
           rules:
             action: DENY
             policies:
-              another-way:
+              ambiguous-path[0]:
                 permissions:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c).*
+                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:
@@ -977,6 +1100,25 @@ gateway:
                       direct_remote_ip:
                         address_prefix: 10.0.0.0
                         prefix_len: 8
+      normalize_path:
+        xds_matcher:
+          matcher_list:
+            matchers:
+              - predicate:
+                  not_matcher:
+                    single_predicate:
+                      input:
+                        name: :path
+                        typed_config:
+                          header_name: :path
+                      value_match:
+                        safe_regex:
+                          google_re2: {}
+                          regex: (?i)[^?]*(//|%2f|%5c).*
+                on_match:
+                  action:
+                    name: skip
+                    typed_config: {}
   listener edge|20000:
     name: edge|20000
     address:

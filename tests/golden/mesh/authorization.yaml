@@ -109,6 +109,9 @@ payment:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: '8080'
+                ignore_http_11_upgrade:
+                  - safe_regex:
+                      regex: '[^Ww].*'
               access_log:
                 - typed_config:
                     log_format:
@@ -162,12 +165,12 @@ payment:
           rules:
             action: DENY
             policies:
-              another-way:
+              ambiguous-path[0]:
                 permissions:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c).*
+                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
                 principals:
                   - any: true
               ns[shop]-policy[deny-admin]-rule[0]:

@@ -39,6 +39,9 @@ order:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: payment.shop
+                ignore_http_11_upgrade:
+                  - safe_regex:
+                      regex: '[^Ww].*'
               upgrade_configs:
                 - upgrade_type: websocket
               stream_idle_timeout: 0s

@@ -66,6 +66,8 @@ def _predict(bed: Testbed, model: Mesh, name: str, request: Request) -> _Predict
         return _Prediction(outcome, Observation(response, tuple(consulted), delivered), hops, route)
 
     if name == "gateway" and decision.outcome is Outcome.ALLOWED:
+        if model.hides_dot_segments(decision.request):
+            return result(Outcome.NO_ROUTE, "403")
         route = model.route(decision)
         if route is None:
             return result(Outcome.NO_ROUTE, "404")

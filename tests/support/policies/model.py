@@ -8,7 +8,9 @@ so that it cannot share a bug with the code under test. A proxy evaluates in thi
 The model follows docs/reference/mesh-resources.md instead of Istio in these places:
 
 - Where a policy matches on paths, normalization is Istio's strictest, DECODE_AND_MERGE_SLASHES.
-  The application must receive exactly the path that was authorized.
+  The application must receive exactly the path that was authorized. A gateway does this after the
+  basic normalization, and only for the hosts that such a rule covers or whose routes differ in the
+  claims that they need. It rejects dot segments that remain hidden if a route matches on paths.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
 - `targetRefs` to a Service is enforced by the service's sidecars; Istio needs a waypoint.
@@ -264,7 +266,9 @@ class Mesh:
 
         if not self._connects(at, request):
             return result(Outcome.CLOSED)
-        request = replace(request, path=_normalize(request.path, strictly=self._has_path_rules(at)))
+        path = _normalize(request.path, strictly=False) if at.is_gateway else request.path
+        is_strict = self._has_path_rules(at, request) or self._routes_differ(at, request)
+        request = replace(request, path=_normalize(path, strictly=is_strict))
         by_action: dict[str, list[Resource]] = {"ALLOW": [], "DENY": [], "AUDIT": []}
         by_provider: dict[str, list[Resource]] = {}
         for policy in self._attached("AuthorizationPolicy", at):
@@ -309,24 +313,54 @@ class Mesh:
             return self.mtls_mode(at) != "STRICT"
         return self.mtls_mode(at) != "DISABLE" and request.identity.split("/")[0] in self._domains
 
-    def _has_path_rules(self, at: Listener) -> bool:
-        """All listeners of a gateway normalize alike, whichever Gateway a policy targets."""
-        listeners = [at] + [
-            at._replace(gateway=each["metadata"]["name"], port=listener["port"])
-            for each in self._of_kind("Gateway")
-            for listener in each["spec"].get("listeners", ())
-            if at.is_gateway
+    def _has_path_rules(self, at: Listener, request: Request) -> bool:
+        """A gateway considers only the rules that can match this port and host."""
+
+        def applies(condition: _Condition) -> bool:
+            if not at.is_gateway or condition.key not in ("request.host", "destination.port"):
+                return True
+            test = self._test(condition.key, "", at, request, {})
+            is_listed = not condition.values or any(map(test, condition.values))
+            is_excluded = condition.key == "request.host" and any(map(test, condition.not_values))
+            return is_listed and not is_excluded
+
+        operations = (
+            to["operation"]
+            for policy in self._attached("AuthorizationPolicy", at)
+            for rule in policy["spec"].get("rules", ())
+            for to in rule.get("to", ())
+        )
+        return any(
+            ("paths" in each or "notPaths" in each) and all(map(applies, _conditions(each)))
+            for each in operations
+        )
+
+    def _routes(self, request: Request) -> list[Resource]:
+        host = request.host.lower().partition(":")[0]
+        services = (it["spec"] for it in self._of_kind("VirtualService"))
+        return [route for it in services if host in it["hosts"] for route in it["http"]]
+
+    def _routes_differ(self, at: Listener, request: Request) -> bool:
+        """Whether the path selects among routes that need different claims."""
+        routes = self._routes(request) if at.is_gateway and at.is_http and not at.gateway else []
+        matches = [match for route in routes for match in route.get("match", [{}])]
+        claims = [
+            [
+                (kind, name, value)
+                for kind in ("headers", "withoutHeaders")
+                for name, value in match.get(kind, {}).items()
+                if name.startswith("@")
+            ]
+            for match in matches
         ]
-        for listener in listeners:
-            for policy in self._attached("AuthorizationPolicy", listener):
-                is_confined = listener.is_gateway and "targetRefs" in policy["spec"]
-                for to in (to for it in policy["spec"].get("rules", ()) for to in it.get("to", ())):
-                    operation, port = to["operation"], str(listener.port)
-                    if is_confined and port not in operation.get("ports", [port]):
-                        continue
-                    if "paths" in operation or "notPaths" in operation:
-                        return True
-        return False
+        return any("uri" in it for it in matches) and any(it != claims[0] for it in claims)
+
+    def hides_dot_segments(self, request: Request) -> bool:
+        """Whether an application could resolve the path to one outside its route."""
+        routes = (each for each in self._routes(request) if "route" in each)
+        return any("uri" in match for it in routes for match in it.get("match", ())) and any(
+            each in (".", "..") for each in re.split("(?i)/|%2f|%5c", request.path)
+        )
 
     # ---- tokens --------------------------------------------------------------------------------
 
@@ -477,9 +511,7 @@ class Mesh:
                 and not any(has(*each) for each in match.get("withoutHeaders", {}).items())
             )
 
-        host = request.host.lower().partition(":")[0]
-        services = (it["spec"] for it in self._of_kind("VirtualService"))
-        for route in (route for it in services if host in it["hosts"] for route in it["http"]):
+        for route in self._routes(request):
             for match in filter(matches, route.get("match", [{}])):
                 path = request.path
                 if "rewrite" in route:

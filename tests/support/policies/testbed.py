@@ -218,7 +218,7 @@ def _exchange(connection: socket.socket, request: Request) -> tuple[str, bool]:
     with HTTPResponse(connection) as response:
         response.begin()
         body = response.read().decode()
-    detail = "" if response.status in (401, 404) else body
+    detail = "" if response.status in (401, 404) or "ambiguous_path" in body else body
     return f"{response.status} {detail}".strip(), not response.will_close
 
 

@@ -88,9 +88,9 @@ def hosts(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict
 
 
 def routes(*documents: AnyDocument, host: str = "a.b.c", **more: Any) -> list[Any]:
-    """Returns the routes of one host, without their gRPC copies."""
+    """Returns the routes of one host, without their gRPC copies and the one for ambiguous paths."""
     found = hosts(*documents, **more)[host]["routes"]
-    return [each for each in found if "grpc" not in each["match"]]
+    return [it for it in found if "grpc" not in it["match"] and it.get("name") != "ambiguous_path"]
 
 
 ALL = served(f"{{{HTTP}, hosts: ['*']}}")
@@ -370,9 +370,9 @@ def test_filter_order() -> None:
     keys = "jwks: '{\"keys\": []}'"
     tokens = document("ra", f"jwtRules: [{{issuer: a, {keys}}}]")
     found = listener(tokens)["default_filter_chain"]
-    names = "key_in_url grpc_web grpc_stats cors authorizers authorizers.1 authorizers.2 "
-    names += "authorizers.3 tokens local_ratelimit lua ext_authz access.audit access.deny "
-    names += "access.allow buffer body_size fault repeating router"
+    names = "normalize_path key_in_url grpc_web grpc_stats cors authorizers authorizers.1 "
+    names += "authorizers.2 authorizers.3 tokens local_ratelimit lua ext_authz access.audit "
+    names += "access.deny access.allow body_limit fault repeating router"
     assert " ".join(filters(found)) == names
     # Without tokens the route is final, so rate limits protect the authorizers too.
     assert "local_ratelimit authorizers" in " ".join(filters(listener()["default_filter_chain"]))
@@ -894,7 +894,9 @@ def test_open_annotation_controls_key_checks(value: str, is_open: bool, asked: l
     hidden = [each.get("request_headers_to_remove") == ["x-api-key"] for each in as_json]
     assert hidden == [not is_open or each for each in asked]
     twins = hosts(ALL, found, client=client)["a.b.c"]["routes"]
-    assert all(each.get("request_headers_to_remove") for each in twins) is all(hidden)
+    assert all(each.get("request_headers_to_remove") for each in twins if "route" in each) is all(
+        hidden
+    )
     key = filters(listener(client=client)["default_filter_chain"])["ext_authz"]
     assert key.get("disabled", False) is is_open
 
@@ -916,11 +918,16 @@ def test_key_parameter_annotation() -> None:
 
 
 def test_escaped_slashes_cannot_bypass_the_key_check() -> None:
-    action = "path_with_escaped_slashes_action"
-    for value, found in (("health", "UNESCAPE_AND_FORWARD"), ("", None)):
+    def first_route(value: str) -> Any:
         config = annotated("open", value, TWO) if value else document("vs", TWO)
-        manager = listener(ALL, config)["default_filter_chain"]["filters"][0]["typed_config"]
-        assert manager.get(action) == found
+        assert listener(ALL, config) == listener(ALL)
+        return hosts(ALL, config)["a.b.c"]["routes"][0]
+
+    split, public, keyed = map(first_route, ("health", "true", ""))
+    assert [each["name"] for each in (split, public)] == ["ambiguous_path"] * 2
+    assert "normalize_path" in split["typed_per_filter_config"]
+    assert "normalize_path" not in public["typed_per_filter_config"]
+    assert keyed["name"] == "health"
 
 
 def test_maintenance_applies_to_every_route_to_the_service() -> None:
@@ -946,8 +953,11 @@ def test_max_body_annotation() -> None:
     refused, counted, rest = routes(ALL, annotated("max-body", "10kB", simple))
     assert refused["direct_response"]["status"] == 413
     assert refused["match"]["headers"][0]["range_match"]["start"] == "10001"
-    held = counted["typed_per_filter_config"]["envoy.filters.http.buffer"]["buffer"]
-    assert held["max_request_bytes"] == 10_000
+    action = counted["typed_per_filter_config"]["body_limit"]["xds_matcher"]["on_no_match"][
+        "action"
+    ]
+    limit = action["typed_config"]["typed_config"]["typed_config"]["value"]
+    assert limit == {"max_request_bytes": "10000"}
     assert [each["name"] for each in counted["match"]["headers"]] == [
         "content-length", "upgrade", "content-type"
     ]  # fmt: skip

@@ -9,9 +9,8 @@ from kvstore.mesh.envoy.gateway.ports import GatewayPort
 from kvstore.mesh.envoy.node_metadata import Inbound
 from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.gateway import ServerTlsMode
-from kvstore.mesh.policies import Policies
 
-__all__ = ("policies_of", "is_split", "request_rules_of")
+__all__ = ("policies_of", "request_rules_of")
 
 _MUTUAL: Final = frozenset((ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL))
 """The modes that require a client certificate."""
@@ -33,14 +32,5 @@ def request_rules_of(
     `inbound_policies` to avoid recomputing them."""
     modes = [each.server.tls.mode for each in port.tables[table] if each.server.tls]
     return (inbound_policies or policies_of(context, port)).rules(
-        sees_requests=True,
-        is_strict=bool(modes) and _MUTUAL.issuperset(modes),
-        is_split=is_split(context.push.policies),
+        sees_requests=True, is_strict=bool(modes) and _MUTUAL.issuperset(modes)
     )
-
-
-def is_split(policies: Policies) -> bool:
-    """Returns whether API key requirements differ by route. Paths must then be normalized:
-    `/open/..%2Fadmin` would need no key, although some applications treat it as `/admin`."""
-    notes = (each.spec.notes for each in policies.virtual_services)
-    return any(each.open_routes or each.is_open is not None for each in notes)

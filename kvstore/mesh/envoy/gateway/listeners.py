@@ -23,13 +23,14 @@ from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
 from envoy.extensions.filters.listener.proxy_protocol.v3.proxy_protocol_pb2 import ProxyProtocol
 from envoy.extensions.filters.listener.tls_inspector.v3.tls_inspector_pb2 import TlsInspector
 
-from kvstore.mesh.envoy.access import NORMALIZE_PATHS, connection_rules
+from kvstore.mesh.envoy.access import connection_rules
 from kvstore.mesh.envoy.authorizers import network_authz_filters
-from kvstore.mesh.envoy.filters import outbound_filters
-from kvstore.mesh.envoy.gateway.access import is_split, policies_of, request_rules_of
+from kvstore.mesh.envoy.filters import PATH_OPTIONS, outbound_filters
+from kvstore.mesh.envoy.gateway.access import policies_of, request_rules_of
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.mesh.envoy.gateway.filters import gateway_manager
 from kvstore.mesh.envoy.gateway.key_in_url import key_from_url
+from kvstore.mesh.envoy.gateway.paths import path_filter
 from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.gateway.security import security_filters
@@ -235,9 +236,7 @@ class _Chains:
         self._tables[table] = None
         web, stats, fault, cors = outbound_filters()
         checks = security_filters(self._policies, client.gateway)
-        filters = [key_from_url(), web, stats, cors, *checks, fault]
-        path_options = (
-            NORMALIZE_PATHS if is_split(self._context.push.policies) else self._policies.paths
-        )
+        filters = [path_filter(), key_from_url(), web, stats, cors, *checks, fault]
+        path_options = PATH_OPTIONS[self._context.push.policies.settings.path_normalization]
         settings = replace(client.gateway, trusted_hops=self._context.trusted_hops)
         return gateway_manager(replace(client, gateway=settings), table, filters, path_options)

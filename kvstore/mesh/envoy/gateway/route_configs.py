@@ -29,6 +29,7 @@ from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key
 from kvstore.mesh.envoy.gateway.local_rate_limit import add_token_buckets
 from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.routes import (
+    AMBIGUOUS_PATH,
     GatewayRoutes,
     RouteEntry,
     merged_routes,
@@ -282,6 +283,8 @@ def _with_web_calls(routes: Iterable[Route]) -> Iterator[Route]:
     for route in routes:
         if route.match.HasField("grpc"):
             calls = route
+        elif route.name == AMBIGUOUS_PATH:
+            translate_web_calls(route)  # only a request's first route can enable the filter
         elif calls and route.HasField("route") and BODY_FILTER not in route.typed_per_filter_config:
             found = Route()
             found.CopyFrom(calls)

@@ -7,7 +7,7 @@ direct responses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
@@ -26,6 +26,7 @@ from kvstore.mesh.envoy.gateway.filters import NO_ROUTE, RETRY_HEADER, limit_bod
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.mesh.envoy.gateway.local_rate_limit import add_rate_limits
+from kvstore.mesh.envoy.gateway.paths import normalize_route
 from kvstore.mesh.envoy.gateway.ports import BoundServer
 from kvstore.mesh.envoy.gateway.route_order import is_catch_all, longest_first
 from kvstore.mesh.envoy.limits import MAINTENANCE_S
@@ -38,12 +39,15 @@ from kvstore.mesh.envoy.routes import RouteBuilder
 from kvstore.mesh.gateway import GatewayAnnotations
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
+from kvstore.mesh.path_normalization import UNNORMALIZED, PathNormalization, ambiguous_paths
 from kvstore.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
 
 __all__ = (
+    "AMBIGUOUS_PATH",
     "GatewayRoutes",
     "RouteEntry",
+    "is_split",
     "merged_routes",
     "misdirected",
     "no_route",
@@ -55,6 +59,8 @@ __all__ = (
     "unknown_host",
 )
 
+AMBIGUOUS_PATH: Final = "ambiguous_path"
+"""The name of the route that takes a host's requests before their paths are normalized."""
 _UNKNOWN_LENGTH: Final = (
     HeaderMatcher(name="content-length", present_match=True, invert_match=True),
     HeaderMatcher(name="upgrade", present_match=True, invert_match=True),
@@ -66,6 +72,7 @@ _UNKNOWN_LENGTH: Final = (
     ),
 )
 """Matches non-streaming requests whose body length is unknown."""
+_DENIALS: Final = range(400, 500)
 
 
 class GatewayRoutes:
@@ -86,10 +93,10 @@ class GatewayRoutes:
         found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
-    def of(self, entries: Iterable[RouteEntry]) -> list[Route]:
+    def of(self, entries: Sequence[RouteEntry]) -> list[Route]:
         """Builds routes in evaluation order. The first catch-all route is placed last and any
         others are dropped, as are routes that follow one in the same resource."""
-        found: list[Route] = []
+        found = list(self._path_guard(entries))
         rest: list[Route] = []
         ended, parameter = b"", ""
         for document, route in entries:
@@ -117,13 +124,30 @@ class GatewayRoutes:
             take_from_url(rest[0], parameter)
         return found + rest
 
+    def _path_guard(self, entries: Sequence[RouteEntry]) -> Iterator[Route]:
+        """Builds a host's first route, for the paths that could avoid the checks of another route.
+
+        Even if all routes have the same checks, a path must not escape from one that needs no key,
+        as `/public/..%2Fadmin` would.
+        """
+        patterns = [pattern for each in entries for pattern in each.paths]
+        mode = self._context.push.policies.settings.path_normalization
+        if patterns and is_split(entries, self._is_open):
+            found = _ambiguous(UNNORMALIZED if mode.decodes else ambiguous_paths(patterns))
+            if mode is PathNormalization.DEFAULT:
+                normalize_route(found)
+            yield found
+        elif any(
+            it.paths and it.route.route and not it.requires_key(self._is_open) for it in entries
+        ):
+            yield _ambiguous(ambiguous_paths(()))
+
     def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
         notes = entry.notes
         if message := notes.maintenance or self._maintenance_message(entry.route):
             yield under_maintenance(built.match, message)
             return
-        is_open = entry.route.name in notes.open_routes or notes.is_open
-        requires_key = not (self._is_open if is_open is None else is_open)
+        requires_key = entry.requires_key(self._is_open)
         if requires_key:
             key_config = require_key(_service(entry.route), built.name or "default")
             built.typed_per_filter_config[KEY_FILTER].CopyFrom(key_config)
@@ -203,6 +227,41 @@ class RouteEntry(NamedTuple):
     def notes(self) -> GatewayAnnotations:
         """The annotations that apply to this route."""
         return self.route.notes or self.document.spec.notes
+
+    @property
+    def paths(self) -> list[StringMatch]:
+        """The patterns that this route compares paths with."""
+        return [pattern for each in self.route.match for pattern in each.paths]
+
+    def requires_key(self, is_gateway_open: bool) -> bool:
+        """Returns whether this route requires an API key."""
+        is_open = self.route.name in self.notes.open_routes or self.notes.is_open
+        return not (is_gateway_open if is_open is None else is_open)
+
+
+def is_split(entries: Iterable[RouteEntry], is_gateway_open: bool) -> bool:
+    """Returns whether the routes of a host differ in their checks: API keys, rate limits, body
+    limits, token claims, or the rejection of certain paths."""
+    checks = [
+        (
+            each.requires_key(is_gateway_open),
+            (each.notes.limit or each.notes.limit_by_address)
+            and (each.notes.owner or each.document.key),
+            each.notes.body_bytes_max,
+            [
+                (it.claims, it.without_claims)
+                for it in each.route.match
+                if it.claims or it.without_claims
+            ],
+            bool(
+                each.paths
+                and (response := each.route.direct_response)
+                and response.status in _DENIALS
+            ),
+        )
+        for each in entries
+    ]
+    return any(each != checks[0] for each in checks)
 
 
 def merged_routes(
@@ -295,6 +354,17 @@ def too_large(match: RouteMatch, max_bytes: int) -> Route:
     size.range_match.start, size.range_match.end = max_bytes + 1, 2**63 - 1
     text = f"the request has %REQ(CONTENT-LENGTH)% bytes; {max_bytes} are allowed"
     return _error_route(413, "too_large", text, "send a smaller request body", built)
+
+
+def _ambiguous(paths: str) -> Route:
+    """Builds the 403 route for the paths that match a regular expression."""
+    return _error_route(
+        403,
+        AMBIGUOUS_PATH,
+        "the path could select another route once it is normalized",
+        "remove dot segments, and repeated or escaped slashes",
+        RouteMatch(safe_regex={"regex": paths}),
+    )
 
 
 def to_https(port: int, *, is_default_port: bool) -> list[Route]:

@@ -1,9 +1,9 @@
 """Orders a gateway's security filters so that they apply regardless of a request's final route.
 
 Envoy selects a route when a request arrives, and enables filters by that route alone. It selects
-again after a token is verified, after an authorizer with `clearRouteCache` responds, and after an
-API key is moved out of the URL. A filter that only the final route enables would never run.
-Therefore:
+again after the path is normalized, after an API key is moved out of the URL, after a token is
+verified, and after an authorizer with `clearRouteCache` responds. A filter that only the final
+route enables would never run. Therefore:
 
 - every virtual host ends with a catch-all route, and a request always has the table's settings;
 - the table enables every filter that any of its routes needs, and routes only configure it;
@@ -21,6 +21,7 @@ from envoy.config.route.v3.route_components_pb2 import RouteMatch
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
+from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
@@ -28,10 +29,13 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 from kvstore.mesh.envoy.access import InboundPolicies
 from kvstore.mesh.envoy.gateway.access import policies_of, request_rules_of
 from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, body_limit
+from kvstore.mesh.envoy.gateway.key_in_url import URL_FILTER
 from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
 from kvstore.mesh.envoy.gateway.local_rate_limit import rate_limit_filter
+from kvstore.mesh.envoy.gateway.paths import normalize_hosts
 from kvstore.mesh.envoy.gateway.ports import GatewayPort
 from kvstore.mesh.envoy.gateway.routes import no_route, no_route_for_head
+from kvstore.mesh.envoy.messages import packed
 from kvstore.mesh.envoy.names import KEY_FILTER
 from kvstore.mesh.envoy.node_metadata import GatewaySettings
 from kvstore.mesh.envoy.push_context import TranslationContext
@@ -45,6 +49,7 @@ from kvstore.mesh.envoy.request_rules import (
     set_action,
     token_filter,
 )
+from kvstore.mesh.path_normalization import PathNormalization
 
 __all__ = ("secure_table", "security_filters")
 
@@ -80,6 +85,8 @@ def secure_table(
             host.routes.extend(_NO_ROUTE)
     _enable_route_filters(table, context)
     policies = policies_of(context, port)
+    if context.push.policies.settings.path_normalization is PathNormalization.DEFAULT:
+        normalize_hosts(table, policies.path_scopes)
     add_rules(table, request_rules_of(context, port, table.name, policies))
     checks = policies.external_checks(sees_requests=True)
     add_external_checks(table, checks)
@@ -105,5 +112,8 @@ def _enable_route_filters(table: RouteConfiguration, context: TranslationContext
     if context.client.gateway and context.client.gateway.is_open:
         defaults[KEY_FILTER].CopyFrom(NO_KEY)
     routes = (route for host in table.virtual_hosts for route in host.routes)
-    if any(BODY_FILTER in route.typed_per_filter_config for route in routes):
+    configured = {name for route in routes for name in route.typed_per_filter_config}
+    if BODY_FILTER in configured:
         set_action(table, BODY_FILTER, SkipFilter())
+    if URL_FILTER in configured:
+        defaults[URL_FILTER].CopyFrom(packed(LuaPerRoute(disabled=True)))

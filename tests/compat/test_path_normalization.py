@@ -1,0 +1,334 @@
+"""Tests which paths real proxies forward, and that no spelling of a path avoids a check."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection, HTTPResponse
+from itertools import product
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+import pytest
+
+pytest.importorskip("envoy.config", reason="xds-protos is not installed")
+
+from kvstore.mesh.envoy.resources import ResourceType
+from tests.support.checking_gateway import STAFF, Edited, Site, custom, resource, route
+from tests.support.envoys import Envoy, XdsServer
+from tests.support.gateways import Gateway
+from tests.support.servers import free_ports
+from tests.support.streams import EchoCalls
+from tests.support.time_limits import until
+
+pytestmark = pytest.mark.compat
+
+MODES = ("DEFAULT", "NONE", "BASE", "MERGE_SLASHES", "DECODE_AND_MERGE_SLASHES")
+ODD = "/projects/a%2Fb//c%5Cd?next=%2F//x"
+DECODED = "/projects/a/b/c/d?next=%2F//x"
+EVERYTHING = {"uri": {"prefix": "/"}}
+SEPARATORS = ("/", "//", "%2F", "%2f", "%5C", "\\", "/%2F")
+SPELLINGS = (
+    *(f"/{first}v1{second}admin" for first, second in product(("", *SEPARATORS), SEPARATORS)),
+    *(
+        f"/public{first}{dots}{second}v1/admin"
+        for first, second in product(("/", "%2F", "%5c", "\\"), repeat=2)
+        for dots in ("..", "%2e%2E", "..;x", "%2e.;x")
+    ),
+    *(f"/v1{first}.{second}admin" for first, second in product(("/", "%2F"), repeat=2)),
+    *("/v1/%61dmin", "/%761/admin", "/v1%%32%46admin", "/public/a%2F..%2F..%2Fv1/admin"),
+    *("//v1/admin/%FF", "//v1/admin/\xff", "//v1/admin?a=b"),
+)
+"""Paths that some applications resolve to `/v1/admin`."""
+
+
+def deny(name: str = "admin", **operation: list[str]) -> str:
+    rule = {"to": [{"operation": {"paths": ["/v1/admin*"], **operation}}]}
+    return resource("AuthorizationPolicy", name, {"action": "DENY", "rules": [rule]})
+
+
+def split(host: str, **annotations: str) -> tuple[str, str]:
+    """Returns routes for a host on which only `/v1/admin` has these annotations."""
+    name = host.replace("*", "any")
+    admin = route(f"{name}-admin", {"uri": {"prefix": "/v1/admin"}}, host, **annotations)
+    return admin, route(name, EVERYTHING, host)
+
+
+def exchange(connection: socket.socket, path: str, host: str, headers: str = "") -> str | int:
+    """Returns the path that the application received, or else the status."""
+    connection.sendall(f"GET {path} HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n".encode("latin-1"))
+    with closing(HTTPResponse(connection)) as response:
+        response.begin()
+        body = response.read()
+    return json.loads(body)["path"] if response.status == 200 else response.status
+
+
+def received(port: int, path: str, host: str = "shop.test", headers: str = "") -> str | int:
+    with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
+        return exchange(connection, path, host, headers)
+
+
+def is_admin(path: str | int) -> bool:
+    """Resolves a path like the most tolerant application."""
+    segments: list[str] = []
+    for each in re.split(r"[/\\]", unquote(str(path).partition("?")[0])):
+        if each.partition(";")[0] == "..":
+            del segments[-1:]
+        elif each not in ("", "."):
+            segments.append(each)
+    return segments[:2] == ["v1", "admin"]
+
+
+def bypasses(port: int, host: str = "shop.test") -> list[str]:
+    return [each for each in SPELLINGS if is_admin(received(port, each, host))]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(tmp_path_factory.mktemp("gateway"), stack)
+
+
+def test_the_spellings_reach_an_unprotected_application(site: Site) -> None:
+    site.apply(route("all", EVERYTHING), paths="BASE")
+    assert len(bypasses(site.gateway.port)) > 0.9 * len(SPELLINGS)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_no_spelling_avoids_a_check(site: Site, mode: str) -> None:
+    site.programs["a"].status = 403
+    checked = {"to": [{"operation": {"hosts": ["custom.test"], "paths": ["/v1/admin*"]}}]}
+    allowed = [
+        {"to": [{"operation": {"hosts": ["allow.test"], "paths": ["/public/*"]}}]},
+        {"to": [{"operation": {"hosts": ["except.test"], "notPaths": ["/v1/admin*"]}}]},
+        {"to": [{"operation": {"notHosts": ["allow.test", "except.test"]}}]},
+    ]
+    site.apply(
+        route("others", EVERYTHING, "*"),
+        deny(hosts=["deny.test"]),
+        deny("template", hosts=["template.test"], paths=["/{*}/admin", "/{*}/admin/{**}"]),
+        custom("a", checked),
+        resource("AuthorizationPolicy", "allow", {"rules": allowed}),
+        *split("key.test", open="false"),
+        *split("limit.test", limit="1/hour"),
+        route("only", {"uri": {"prefix": "/public"}}, "only.test", open="true"),
+        paths=mode,
+    )
+    port = site.gateway.port
+    until(lambda: received(port, "/v1/admin", "limit.test") == 429, "the limit is reached")
+    names = ("deny", "template", "custom", "allow", "except", "key", "limit", "only")
+    hosts = [f"{name}.test" for name in names]
+    assert {host: found for host in hosts if (found := bypasses(port, host))} == {}
+    assert {received(port, "/public/a", host) for host in hosts} == {"/public/a"}
+
+
+def test_a_policy_decodes_only_the_hosts_that_it_matches(site: Site) -> None:
+    hosts = ["shop.test", "shop.test:*", "*.shop.test"]
+    site.apply(route("all", EVERYTHING, "*"), deny(hosts=hosts, notHosts=["git.shop.test"]))
+    port = site.gateway.port
+    for host in ("shop.test", "SHOP.Test", "shop.test:80", "shop.test.", "a.b.Shop.test"):
+        assert received(port, ODD, host) == DECODED, host
+        assert received(port, "/public/..%2Fv1//admin", host) == 403, host
+    for host in ("git.test", "GIT.shop.test", "myshop.test", "payment.lb.kvstore.local"):
+        assert received(port, ODD, host) == ODD, host
+
+
+def test_a_policy_for_one_gateway_leaves_the_others_alone(site: Site) -> None:
+    def api(kind: str, name: str, spec: Any) -> str:
+        version = "gateway.networking.k8s.io/v1"
+        fields = {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
+        return json.dumps(fields)
+
+    resources = []
+    for name in ("bank", "git"):
+        listener = {"name": "a", "port": 80, "protocol": "HTTP", "hostname": f"*.{name}.test"}
+        rules = [{"backendRefs": [{"name": "payment", "port": 80}]}]
+        resources += (
+            api("Gateway", name, {"gatewayClassName": "kvstore", "listeners": [listener]}),
+            api("HTTPRoute", name, {"parentRefs": [{"name": name}], "rules": rules}),
+        )
+    policy = json.loads(deny())
+    target = {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "bank"}
+    policy["spec"]["targetRefs"] = [target]
+    site.apply(*resources, json.dumps(policy))
+    port = site.gateway.port
+    assert received(port, ODD, "a.git.test") == ODD
+    assert received(port, ODD, "A.Bank.test:8080") == DECODED
+    assert bypasses(port, "A.Bank.test:8080") == []
+
+
+def test_routes_decode_only_their_own_host(site: Site) -> None:
+    projects = route("projects", {"uri": {"prefix": "/projects"}}, "git.shop.test", open="true")
+    site.apply(*split("*.shop.test", open="false"), projects, route("all", EVERYTHING, "*"))
+    port = site.gateway.port
+    for host in ("a.shop.test", "A.SHOP.test:8080", "a.shop.test."):
+        assert received(port, ODD, host) == DECODED, host
+        assert received(port, "/public/..%2Fv1//admin", host) == 401, host
+    for host in ("git.shop.test", "GIT.shop.test:80", "shop.test"):
+        assert received(port, ODD, host) == ODD, host
+    assert received(port, "/projects/..%2Fadmin", "git.shop.test") == 403
+
+
+def test_the_decoded_path_selects_the_route_and_its_checks(site: Site) -> None:
+    port = site.gateway.port
+    site.apply(*split("shop.test", open="false", key_parameter="key"))
+    assert received(port, "//v1%2Fadmin?key=good&a=%2F") == "/v1/admin?a=%2F"
+    site.apply(*split("shop.test", max_body="1"))
+    assert site.status(path="/v1%2Fadmin", body=b"xx") == 413
+    assert site.status(path="/v1%2Fadmin", body=iter([b"xx"])) == 413
+    admin = {"uri": {"prefix": "/v1/admin"}}
+    forward = [{"destination": {"host": "payment"}}]
+    http = [
+        {"match": [admin | STAFF], "route": forward},
+        {"match": [admin], "directResponse": {"status": 403}},
+        {"route": forward},
+    ]
+    spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": http}
+    site.apply(site.tokens, resource("VirtualService", "staff", spec))
+    assert bypasses(port) == []
+    assert site.status(site.staff, "/v1%2Fadmin") == 200
+
+
+def test_grpc_web_is_translated_after_decoding(tmp_path: Path) -> None:
+    server = {"port": {"number": 80, "name": "web", "protocol": "GRPC-WEB"}, "hosts": ["*"]}
+    resources = (
+        resource("Gateway", "shop", {"servers": [server]}),
+        *split("shop.test", open="false"),
+    )
+    message, headers = (
+        b"\0\0\0\0\2hi",
+        {"host": "shop.test", "content-type": "application/grpc-web"},
+    )
+    with ExitStack() as stack:
+        calls = EchoCalls()
+        stack.callback(calls.stop)
+        gateway = Gateway(tmp_path, {"payment": calls.port}, "\n---\n".join(resources), open=True)
+        stack.callback(gateway.stop)
+        connection = stack.enter_context(
+            closing(HTTPConnection("127.0.0.1", gateway.port, timeout=20))
+        )
+        connection.request("POST", "//tests.Echo/Call", message, headers)
+        body = connection.getresponse().read()
+    assert body.startswith(message) and b"grpc-status:0" in body
+
+
+def test_the_script_decodes_like_envoy(site: Site) -> None:
+    parts = ("/a", "/", "%2f", "%5C", ".", "%2E.")
+    paths = [f"/{''.join(each)}?b=/..%2F" for each in product(parts, repeat=3)]
+    port, everything = site.gateway.port, route("all", EVERYTHING)
+    site.apply(everything, paths="BASE")
+    normalized = [str(received(port, each)) for each in paths]
+    site.apply(everything, paths="DECODE_AND_MERGE_SLASHES")
+    expected = [received(port, each) for each in normalized]
+    site.apply(everything, deny())
+    assert [received(port, each) for each in paths] == expected
+
+
+def test_a_listener_without_the_script_denies(site: Site) -> None:
+    """Open connections keep the listener of an older member."""
+
+    def without_script(listener: Any) -> None:
+        config = listener.default_filter_chain.filters[0].typed_config
+        config.value = config.value.replace(b"normalize_path", b"something_else")
+
+    resources = (*split("key.test", open="false"), route("all", EVERYTHING), deny(hosts=["shop*"]))
+    site.publish(Edited(site.translation(*resources), ResourceType.LISTENER, without_script))
+    port = site.gateway.port
+    assert [received(port, "//v1/admin", host) for host in ("key.test", "shop.test")] == [403, 403]
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"),
+    [
+        ("DEFAULT", "/files/a%2Fb//c"),
+        ("NONE", "/files/./%61%2Fb//c"),
+        ("BASE", "/files/a%2Fb//c"),
+        ("MERGE_SLASHES", "/files/a%2Fb/c"),
+        ("DECODE_AND_MERGE_SLASHES", "/files/a/b/c"),
+    ],
+)
+def test_all_proxies_apply_the_mesh_setting(
+    site: Site, tmp_path: Path, mode: str, expected: str
+) -> None:
+    sent, everything = "/files/./%61%2Fb//c", route("all", EVERYTHING)
+    inbound, outbound, proxy = free_ports(3)
+    application = site.programs["payment"].server_port
+    node = {
+        "inbound": {"8080": {"listen": f"127.0.0.1:{inbound}", "to": f"127.0.0.1:{application}"}},
+        "calls": {"payment": f"127.0.0.1:{outbound}"},
+        "proxy": f"127.0.0.1:{proxy}",
+    }
+    with ExitStack() as stack:
+        discovery = XdsServer(site.translation(everything, paths=mode))
+        stack.callback(discovery.stop)
+        sidecar = Envoy(tmp_path, discovery, node)
+        stack.callback(sidecar.stop)
+        site.apply(everything, paths=mode)
+        assert received(site.gateway.port, sent) == expected
+        assert [received(it, sent, "payment") for it in (inbound, outbound, proxy)] == [
+            expected
+        ] * 3
+
+        # An explicit setting also holds where checks depend on the path, unless it is ambiguous.
+        site.apply(*split("shop.test", open="false"), deny(), paths=mode)
+        discovery.publish(site.translation(deny(), paths=mode))
+        kept = "/files/a/b" if mode in ("DEFAULT", "DECODE_AND_MERGE_SLASHES") else "/files/a%2Fb"
+        until(lambda: received(inbound, "/v1/admin") == 403, "the policy applies")
+        until(lambda: received(inbound, "/files/a%2Fb") == kept, "the new listener is active")
+        assert received(site.gateway.port, "/files/a%2Fb") == kept
+        assert bypasses(inbound) == []
+
+
+def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> None:
+    """Counts the outcomes of steady requests, on one connection and on new ones."""
+    git = route("git", {"uri": {"prefix": "/projects"}}, "git.test", to="b", open="true")
+    changes = [
+        (route("all", EVERYTHING), deny(hosts=["shop.test"])),
+        split("shop.test", open="false"),
+        split("*.test", limit="5/second"),
+        split("shop.test", max_body="1kB", key_parameter="key"),
+        (route("all", EVERYTHING),),
+    ]
+    site.apply(git)
+    port, done = site.gateway.port, threading.Event()
+    outcomes: Counter[tuple[int, str, str]] = Counter()
+
+    def send(connection: HTTPConnection) -> None:
+        connection.request("GET", ODD, headers={"host": "git.test"})
+        response = connection.getresponse()
+        body = response.read()
+        echo = json.loads(body) if response.status == 200 else {"program": "", "path": ""}
+        outcomes[response.status, echo["program"], echo["path"]] += 1
+
+    def send_steadily() -> None:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as warm:
+            warm.connect()
+            warm.auto_open = 0
+            while not done.is_set():
+                send(warm)
+                with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as cold:
+                    send(cold)
+
+    def listener_updates() -> str:
+        return site.gateway.envoy.admin_get("stats?filter=listener_manager.listener_modified")
+
+    before = listener_updates()
+    with ThreadPoolExecutor(1) as pool:
+        sender = pool.submit(send_steadily)
+        try:
+            for resources in changes:
+                site.publish(site.translation(git, *resources))
+                goal = outcomes.total() + 10
+                until(lambda goal=goal: outcomes.total() >= goal or sender.done(), "more requests")
+        finally:
+            done.set()
+        sender.result()
+    assert outcomes == {(200, "b", ODD): outcomes.total()}
+    assert listener_updates() == before, "a new listener drains every team's connections"
