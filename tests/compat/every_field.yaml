@@ -544,6 +544,7 @@ spec:
     rootNamespace: istio-system
     enableAutoMtls: true
     trustDomain: prod
+    pathNormalization: {normalization: MERGE_SLASHES}
     trustDomainAliases: [old.local]
     outboundTrafficPolicy: {mode: ALLOW_ANY}
     defaultConfig: {gatewayTopology: {numTrustedProxies: 1}}
