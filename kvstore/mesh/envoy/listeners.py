@@ -230,10 +230,8 @@ def request_listener(
     name: str, at: Sequence[Address], client: XdsClient, paths: PathNormalization
 ) -> Listener:
     """Builds an outbound HTTP listener that uses the route configuration of the same name."""
-    if client.tracing or client.access_log:
-        chain = _request_chain(name, client, paths)
-    else:
-        chain = _shared_chain(name, paths)
+    is_own = client.tracing or client.access_log
+    chain = _request_chain(name, client, paths) if is_own else _shared_chain(name, paths)
     return _listener(name, at, TrafficDirection.OUTBOUND, [chain])
 
 
