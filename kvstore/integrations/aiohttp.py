@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import CellType
 from typing import Self, Unpack
 
 import aiohttp
@@ -10,8 +11,8 @@ from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 from multidict import CIMultiDict
 
 from kvstore.client import AsyncClient, DeadlineError, UnavailableError
-from kvstore.client.registry import Failure
-from kvstore.integrations.exchange import IDEMPOTENT_METHODS, Exchange
+from kvstore.client.registry import Failure, deadline
+from kvstore.integrations.exchange import IDEMPOTENT_METHODS, Exchange, shortest
 from kvstore.integrations.services import DiscoveryOptions, Route, Router, Service
 
 __all__ = ("Service", "ServiceMiddleware")
@@ -64,6 +65,8 @@ async def _send_to_service(
     route: Route[None], request: ClientRequest, handler: ClientHandlerType
 ) -> ClientResponse:
     url = request.url
+    cell = _timeout_cell(handler)
+    timeout = cell.cell_contents
     replayable = isinstance(request.body, bytes | aiohttp.BytesPayload)
     exchange: Exchange[ClientResponse] = Exchange(
         route,
@@ -78,6 +81,10 @@ async def _send_to_service(
         # The response takes its URL from `original_url`, so redirects and cookies are unaffected.
         request.url = url.with_host(address).with_port(port)
         request.update_expect_continue()  # each attempt waits for its own 100 Continue
+        connect_s = shortest(timeout.sock_connect or None, exchange.connect_timeout)
+        cell.cell_contents = aiohttp.ClientTimeout(
+            timeout.total, timeout.connect, timeout.sock_read, connect_s, timeout.ceil_threshold
+        )
         try:
             response = await handler(request)
             if exchange.reads_body(response.status, response.headers):
@@ -87,7 +94,7 @@ async def _send_to_service(
                 exchange.stop_retrying()  # the session's total timeout has expired
             raise
         finally:
-            request.url = url
+            request.url, cell.cell_contents = url, timeout
         return response, response.status
 
     request.update_proxy(None, None, None)
@@ -97,7 +104,8 @@ async def _send_to_service(
         # are part of its pool key, and are not sent without a proxy.
         request.proxy_headers = CIMultiDict(Host=request.server_hostname)
     try:
-        return await exchange.run_async(send, _release)
+        with deadline(timeout.total or None):
+            return await exchange.run_async(send, _release)
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
         resent = request.method in IDEMPOTENT_METHODS and _classify(error) is not Failure.NOT_SENT
         if replayable or not resent:
@@ -105,6 +113,17 @@ async def _send_to_service(
         # After these two exceptions, the session would send the request again. aiohttp 3.13 does
         # so with what is left of the stream, and a PUT then stores a truncated body.
         raise aiohttp.ClientConnectionError(str(error)) from error
+
+
+def _timeout_cell(handler: ClientHandlerType) -> CellType:
+    """Returns the variable that holds the request's timeouts, or a stand-in if it is not visible.
+
+    aiohttp does not pass them to middlewares, but the last middleware's handler closes over them.
+    """
+    try:
+        return (handler.__closure__ or ())[handler.__code__.co_freevars.index("real_timeout")]
+    except (AttributeError, ValueError):
+        return CellType(aiohttp.ClientTimeout())
 
 
 async def _wait_for_body(response: ClientResponse) -> None:

@@ -83,6 +83,8 @@ class Exchange(Generic[ResponseT]):
             "bulkhead": service.bulkhead,
             "limiter": service.limiter,
         }
+        self.connect_timeout: float | None = None
+        """The current attempt's limit for connecting, in addition to the library's own."""
         self._failed: list[ResponseT] = []
         """The latest 5xx response, which stays open until another attempt replaces it."""
 
@@ -107,7 +109,7 @@ class Exchange(Generic[ResponseT]):
         """
 
         def attempt(instance: Instance) -> ResponseT:
-            port = self._port_of(instance)
+            port = self._begin(instance)
             if self._failed:
                 release(self._failed.pop())
             try:
@@ -142,7 +144,7 @@ class Exchange(Generic[ResponseT]):
         """Like `run`. Also raises TimeoutError if the deadline passes during an attempt."""
 
         async def attempt(instance: Instance) -> ResponseT:
-            port = self._port_of(instance)
+            port = self._begin(instance)
             if self._failed:
                 await release(self._failed.pop())
             try:
@@ -179,8 +181,10 @@ class Exchange(Generic[ResponseT]):
         small = length.isdecimal() and int(length) <= _BUFFERED_BYTES_MAX
         return self._repeatable and status < 500 and small
 
-    def _port_of(self, instance: Instance) -> int:
-        name = self._route.service.port
+    def _begin(self, instance: Instance) -> int:
+        """Prepares an attempt, and returns the port to connect to."""
+        route, name = self._route, self._route.service.port
+        self.connect_timeout = route.resolver._connect_timeout_s(instance, route.service.retry)
         port = instance.ports.get(name, 0) if name else instance.port
         if not port:
             raise NoInstanceError(f"{instance.name} has no port" + (f" {name!r}" if name else ""))

@@ -71,8 +71,8 @@ class ServiceTransport(httpx.BaseTransport):
         exchange = _exchange(request, route)
 
         def send(address: str, port: int) -> tuple[httpx.Response, int]:
-            attempt = _to_instance(request, route, address, port)
-            configured = request.extensions.get("timeout", {})
+            attempt = _to_instance(request, route, address, port, exchange.connect_timeout)
+            configured = attempt.extensions.get("timeout", {})
             remaining_s = timeout_s()
             timeouts = {name: shortest(configured.get(name), remaining_s) for name in _TIMEOUTS}
             attempt.extensions["timeout"] = timeouts
@@ -127,7 +127,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         exchange = _exchange(request, route)
 
         async def send(address: str, port: int) -> tuple[httpx.Response, int]:
-            attempt = _to_instance(request, route, address, port)
+            attempt = _to_instance(request, route, address, port, exchange.connect_timeout)
             response = await route.pool.handle_async_request(attempt)
             if exchange.reads_body(response.status_code, response.headers):
                 async with aclosing(cast("httpx.AsyncByteStream", response.stream)) as stream:
@@ -169,15 +169,20 @@ def _exchange(request: httpx.Request, route: Route[Any]) -> Exchange[httpx.Respo
 
 
 def _to_instance(
-    request: httpx.Request, route: Route[Any], address: str, port: int
+    request: httpx.Request, route: Route[Any], address: str, port: int, connect_s: float | None
 ) -> httpx.Request:
     """Returns a copy for one instance, so that redirects, cookies and auth see the original URL."""
+    timeouts = request.extensions.get("timeout", {})
     return httpx.Request(
         request.method,
         request.url.copy_with(host=address, port=port),
         headers=request.headers,
         stream=request.stream,
-        extensions={"sni_hostname": route.service.server_name, **request.extensions},
+        extensions={
+            "sni_hostname": route.service.server_name,
+            **request.extensions,
+            "timeout": {**timeouts, "connect": shortest(timeouts.get("connect"), connect_s)},
+        },
     )
 
 

@@ -121,7 +121,9 @@ class ServiceAdapter(HTTPAdapter):
             # After a redirect, the session adds the credentials of the proxy, which is bypassed.
             attempt.headers.pop("Proxy-Authorization", None)
             limits: Any = urllib3.Timeout(
-                **{**timeout, "total": shortest(timeout.get("total"), timeout_s())}
+                connect=shortest(timeout["connect"], exchange.connect_timeout),
+                read=timeout["read"],
+                total=shortest(timeout.get("total"), timeout_s()),
             )
             try:
                 response = route.pool.send(attempt, True, limits, verify, cert)

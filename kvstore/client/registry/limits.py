@@ -7,6 +7,8 @@ __all__ = (
     "BEHIND_ROUNDS",
     "CHANNEL_LINGER_S",
     "CONNECTION_FAILURES_MAX",
+    "CONNECT_SHARES_MAX",
+    "CONNECT_TIMEOUT_MAX_S",
     "DRAIN_S",
     "FAILOVER_SENDS_MAX",
     "HEARTBEAT_BATCH_MAX",
@@ -88,6 +90,13 @@ that crashes or stalls them."""
 CONNECTION_FAILURES_MAX = 2
 """An instance is down after this many consecutive refused or lost connections, or one timeout. A
 single lost connection is often just an idle one that the server has closed."""
+
+CONNECT_SHARES_MAX = 4
+"""The instances that are left share a call's remaining time for connecting, in at most this many
+parts."""
+
+CONNECT_TIMEOUT_MAX_S = 2.0
+"""How long to wait for a connection while another instance is left. Allows for one lost SYN."""
 
 UNAVAILABLE_RESPONSES_MAX = 5
 """An instance is down after this many consecutive responses that say it is unavailable."""

@@ -108,6 +108,10 @@ class Liveness:
         with self._lock:
             return {id for id, each in self._failing.items() if each.unresponsive}
 
+    def alternatives(self, id: str) -> int:
+        """Returns the number of other instances whose latest attempt has not failed."""
+        return len(self._processes) - len(self._failing) - (id not in self._failing)
+
     def all_failing(self) -> bool:
         """Returns whether the latest attempt on every instance has failed."""
         return len(self._failing) == len(self._processes)

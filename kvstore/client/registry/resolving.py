@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from kvstore.client.base import check_process
 from kvstore.client.errors import KvError
 from kvstore.client.registry.balancers import Balancer, RoundRobin
-from kvstore.client.registry.deadlines import deadline_at
+from kvstore.client.registry.deadlines import deadline_at, timeout_s
 from kvstore.client.registry.errors import NoInstanceError
 from kvstore.client.registry.failures import (
     UNAVAILABLE_STATUSES,
@@ -26,7 +26,11 @@ from kvstore.client.registry.failures import (
     status_of,
     timed_out,
 )
-from kvstore.client.registry.limits import FAILOVER_SENDS_MAX
+from kvstore.client.registry.limits import (
+    CONNECT_SHARES_MAX,
+    CONNECT_TIMEOUT_MAX_S,
+    FAILOVER_SENDS_MAX,
+)
 from kvstore.client.registry.liveness import Liveness
 from kvstore.client.registry.mesh_policy import NO_MESH_POLICY, components_of
 from kvstore.client.registry.outliers import Outliers
@@ -204,6 +208,17 @@ class ResolverBase:
             if avoid or not options.skip_down:
                 return chosen, math.inf
             return chosen, liveness.begin_probe(chosen.id, remaining_s, retryable=retryable)
+
+    def _connect_timeout_s(self, instance: Instance, retry: RetryPolicy | None) -> float | None:
+        """Returns when the current attempt should give up connecting, or None for no extra limit.
+
+        Nothing has been sent by then, so any request can move on, provided that failover is free.
+        """
+        options, others = self._options, self._liveness.alternatives(instance.id)
+        if others < 1 or not (options.free_failover and (retry or options.retry).fails_over):
+            return None
+        share_s = (timeout_s(clock=options.clock) or math.inf) / min(others + 1, CONNECT_SHARES_MAX)
+        return min(share_s, CONNECT_TIMEOUT_MAX_S)
 
     def _current_liveness(self) -> Liveness:
         if self._view.ready:
@@ -412,8 +427,8 @@ class CallPlan:
         self._untried = "" if instance.id in self._tried else instance.id
         self._tried.add(instance.id)
         self._resolver.began(instance)
-        timeout_s = probe_s if retry.attempt_s is None else min(probe_s, retry.attempt_s)
-        return Attempt(instance, min(self._deadline, now + timeout_s), now)
+        limit_s = probe_s if retry.attempt_s is None else min(probe_s, retry.attempt_s)
+        return Attempt(instance, min(self._deadline, now + limit_s), now)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
         """Records the result of an attempt."""
@@ -429,7 +444,9 @@ class CallPlan:
         self._sends += failure is Failure.INSTANCE
         unresponsive = self._resolver._liveness.unresponsive()
         others = {each.id for each in self._resolver.view.candidates} - self._tried
-        failover = bool(others) and self._untried in unresponsive
+        failover = bool(others and self._untried) and (
+            failure is Failure.NOT_SENT or self._untried in unresponsive
+        )
         unlimited = failover and self._retry.fails_over and self._sends < FAILOVER_SENDS_MAX
         self._failures += 1
         if self._failures >= self._retry.attempts and not unlimited:

@@ -12,6 +12,8 @@ opened, and its status has to be awaited later.
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -25,6 +27,8 @@ from kvstore.client.registry.values import Instance
 from kvstore.client.threads import StreamClosedError
 
 __all__ = ("AsyncServiceChannel", "ServiceChannel")
+
+_CONNECTING = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 
 
 class _ServiceChannel:
@@ -68,9 +72,16 @@ class _ServiceChannel:
             channels: list[Any] = []
 
             def send(instance: Instance) -> Any:
-                channels[:] = [self._pool.channel(instance)]
-                method = getattr(channels[0], kind)(*args, **kwargs)
-                return method(request, timeout=timeout_s(), **options)
+                channel = self._pool.channel(instance)
+                channels.clear()
+
+                def start() -> Any:
+                    channels.append(channel)
+                    method = getattr(channel, kind)(*args, **kwargs)
+                    return method(request, timeout=timeout_s(), **options)
+
+                limit_s = self._resolver._connect_timeout_s(instance, call_options.get("retry"))
+                return self._once_connected(channel, limit_s, start) if limit_s else start()
 
             return self._resolver.call(
                 send,
@@ -103,6 +114,14 @@ class _ServiceChannel:
         picked: Instance = self._resolver.pick()
         return picked
 
+    def _once_connected(self, channel: Any, limit_s: float, start: Callable[[], Any]) -> Any:
+        """Calls `start`, unless the channel is still connecting after `limit_s` seconds."""
+        core, until = _core(channel), time.time() + limit_s
+        while (state := _state(core, connect=True)) in [each.value[0] for each in _CONNECTING]:
+            if not core.watch_connectivity_state(state, until).success:
+                raise _not_connected(limit_s)
+        return start()
+
     def _ended(self, instance: Instance, call: Any) -> None:
         """Reports the final status of a stream to the resolver."""
         raise AssertionError(f"{type(self).__name__} must override this method")
@@ -111,13 +130,23 @@ class _ServiceChannel:
 def _is_connected(channel: Any) -> bool:
     """Returns whether a channel is ready, in which case a connection error is not its own.
 
-    A server that passes on the status of its own failed call has executed the request. Blocking
-    channels have no public method for their state, and interceptors wrap them further.
+    A server that passes on the status of its own failed call has executed the request.
     """
-    if hasattr(channel, "_channel"):
-        return _is_connected(channel._channel)
-    state = getattr(channel, "check_connectivity_state", lambda _: None)(False)
-    return bool(state == grpc.ChannelConnectivity.READY.value[0])
+    return bool(_state(_core(channel)) == grpc.ChannelConnectivity.READY.value[0])
+
+
+def _core(channel: Any) -> Any:
+    """Blocking channels have no public method for their state, and interceptors wrap them."""
+    return _core(channel._channel) if hasattr(channel, "_channel") else channel
+
+
+def _state(core: Any, *, connect: bool = False) -> Any:
+    return getattr(core, "check_connectivity_state", lambda _: None)(connect)
+
+
+def _not_connected(limit_s: float) -> Exception:
+    message = f"failed to connect to all addresses within {limit_s:.2f} s"
+    return StreamClosedError(grpc.StatusCode.UNAVAILABLE, message)
 
 
 def _failure(code: Any, details: str | None) -> BaseException | None:
@@ -154,6 +183,15 @@ class AsyncServiceChannel(_ServiceChannel):
     """An asyncio gRPC channel to a service. Close it when done."""
 
     _pool_of = AsyncChannelPool
+
+    async def _once_connected(self, channel: Any, limit_s: float, start: Callable[[], Any]) -> Any:
+        try:
+            async with asyncio.timeout(limit_s):
+                while (state := channel.get_state(try_to_connect=True)) in _CONNECTING:
+                    await channel.wait_for_state_change(state)
+        except TimeoutError:
+            raise _not_connected(limit_s) from None
+        return await start()
 
     def _ended(self, instance: Instance, call: Any) -> None:
         async def report() -> None:

@@ -31,6 +31,7 @@ from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Req
 from tests.unit.integrations.test_http_clients import (
     FAST,
     URL,
+    InOrder,
     Site,
     every_library,
     registry,
@@ -202,6 +203,52 @@ def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
     hung[0].behavior = 200
     until(lambda: caller.runner.run(get()) == str(hung[0].port))
     assert len(failures) == 2
+
+
+@pytest.mark.parametrize(
+    ("library", "noticed_by"), [*((each, "transport") for each in LIBRARIES), (Aiohttp, "total")]
+)
+def test_unreachable_instances_leave_time_for_a_reachable_one(
+    site: Site, library, noticed_by: str
+) -> None:
+    backends, limit_s = [site.add() for _ in range(3)], within_s(0.1)
+    caller = site.in_order(library, timeout=limit_s if noticed_by == "transport" else None)
+    timeout = aiohttp.ClientTimeout(total=limit_s) if noticed_by == "total" else None
+    caller.send("GET", URL, headers={"Connection": "close"})
+    with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
+        assert caller.send("POST", URL, b"a", timeout=timeout).text == str(backends[2].port)
+    assert [one.body for each in backends for one in each.received] == [b"", b"a"]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchronous: bool) -> None:
+    backends, limit_s = [site.add(), site.add()], within_s(0.1)
+    handler = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
+    threads = site.stack.enter_context(ThreadPoolExecutor(1))
+    server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Echo": handler})])
+    site.register("127.0.0.1", port=server.add_insecure_port("127.0.0.1:0"))
+    server.start()
+    site.stack.callback(server.stop, None)
+
+    async def main() -> bytes:
+        async with (
+            AsyncClient(site.endpoint) as client,
+            client.registry.resolver("payment", balancer=InOrder()) as resolver,
+            resolver.channel() as channel,
+        ):
+            await resolver.wait_ready(30)
+            return await channel.unary_unary("/s/Echo")(b"a", timeout=limit_s)
+
+    with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
+        if asynchronous:
+            assert asyncio.run(main()) == b"a"
+            return
+        with (
+            site.client.registry.resolver("payment", balancer=InOrder()) as resolver,
+            resolver.channel() as channel,
+        ):
+            resolver.wait_ready(30)
+            assert channel.unary_unary("/s/Echo")(b"a", timeout=limit_s) == b"a"
 
 
 @every_library

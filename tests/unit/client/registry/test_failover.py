@@ -165,6 +165,21 @@ def test_slow_request_does_not_condemn_an_instance_that_serves_others() -> None:
     assert {service.resolver.pick().id for _ in range(2)} == {"00", "01"}
 
 
+def test_connection_is_abandoned_only_if_the_call_can_move_on() -> None:
+    def limit_s(service: Service) -> float | None:
+        service.resolver.pick()
+        return service.resolver._connect_timeout_s(instance(service.ids[-1]), None)
+
+    service = Service(2)
+    assert limit_s(service) == 2
+    service.kill_all_but_last(REFUSED)
+    service.failures(2)
+    assert limit_s(service) is None
+    assert limit_s(Service(1)) is None
+    assert limit_s(Service(2, retry=RetryPolicy(attempts=1))) is None
+    assert limit_s(Service(2, budget=RetryBudget())) is None
+
+
 def test_explicit_settings_keep_their_meaning() -> None:
     for options, attempts in [
         ({"retry": RetryPolicy(attempts=3)}, 3),
