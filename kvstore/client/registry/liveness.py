@@ -57,6 +57,7 @@ class Liveness:
         self._failing: dict[str, _Record] = {}
         self._responded_at: dict[str, float] = {}
         self._latency_s = 0.0
+        self._latency_of: dict[str, float] = {}
         self._lock = threading.Lock()
 
     def track(self, instances: Sequence[Instance]) -> None:
@@ -72,6 +73,7 @@ class Liveness:
             self.generation += len(same) < len(processes)
             self._instances, self._processes = instances, processes
             self._failing = {id: each for id, each in self._failing.items() if id in same}
+            self._latency_of = {id: each for id, each in self._latency_of.items() if id in same}
             self._responded_at = {id: self._responded_at.get(id, -math.inf) for id in processes}
 
     def responded(self, id: str, waited_s: float) -> None:
@@ -79,6 +81,7 @@ class Liveness:
         with self._lock:
             self._failing.pop(id, None)
             self._latency_s = waited_s or self._latency_s
+            self._latency_of[id] = waited_s
             self._responded_at[id] = self._clock()
 
     def failed(self, id: str, stall_s: float, *, unresponsive: bool) -> bool:
@@ -99,9 +102,14 @@ class Liveness:
             record.stall_s = max(record.stall_s, stall_s)
             return record.down and not was_down
 
-    def is_stall(self, waited_s: float) -> bool:
-        """Returns whether a response should have arrived within `waited_s` seconds."""
-        return waited_s >= max(STALL_MIN_S, self._latency_s)
+    def is_stall(self, id: str, waited_s: float) -> bool:
+        """Returns whether a response should have arrived within `waited_s` seconds.
+
+        A slow response excuses its instance only once, because the instance may have hung since.
+        """
+        with self._lock:
+            expected_s = max(STALL_MIN_S, self._latency_s)
+            return waited_s >= expected_s and waited_s >= self._latency_of.pop(id, 0.0)
 
     def unresponsive(self) -> set[str]:
         """Returns the IDs of the instances that did not respond to their latest attempt."""

@@ -119,6 +119,15 @@ def test_early_cancellation_reveals_nothing() -> None:
     assert service.attempts == dict.fromkeys(service.ids, 1)
 
 
+def test_one_cancellation_does_not_condemn_an_instance_that_is_known_to_be_slow() -> None:
+    service = Service(2)
+    for service.latency_s in (0.3, 0.01):
+        service.call()
+    service.faults = {"00": "hang"}
+    assert service.failures(4, cancel_after_s=0.1) == 2
+    assert service.failures(20, cancel_after_s=0.1) == 0
+
+
 def test_slow_instance_returns_after_an_unusually_short_timeout() -> None:
     service = Service(2)
     service.latency_s = 2.0
