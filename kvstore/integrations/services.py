@@ -302,6 +302,8 @@ class Router(Generic[PoolT]):
             DefaultBreakers(f"{service.namespace}/{service.name}", resolver._liveness),
         )
         resolver._liveness = breakers.liveness
+        for oldest in list(self._breakers)[: -SERVICES_MAX - len(self._listed)]:
+            self._breakers.pop(oldest, None)
         if service.breaker is True:
             return Route(service, resolver, None, pool, breakers, optional)
         return Route(service, resolver, service.breaker or None, pool)

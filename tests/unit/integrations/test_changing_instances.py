@@ -20,7 +20,7 @@ import requests
 
 from kvstore.client import AsyncClient, Client, ClientClosedError
 from kvstore.client.registry import CircuitBreaker, RetryPolicy, Status, liveness
-from kvstore.integrations import breakers
+from kvstore.integrations import breakers, services
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
@@ -362,6 +362,15 @@ def test_sessions_share_an_adapter(site: Site, monkeypatch) -> None:
     assert [get(each) for each in range(8)] == [200] * 8
     assert len(bad.received) - before <= 1, "closing a session discarded the instances' state"
     assert all(each._connection.closed for each in clients)
+
+
+def test_state_that_outlives_sessions_is_limited(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(services, "SERVICES_MAX", 2)
+    adapter = ServiceAdapter(site.client, retry=RetryPolicy(attempts=1))
+    for number in range(4):
+        with adapter.mount(requests.Session()) as session, pytest.raises(requests.ConnectionError):
+            session.get(f"http://unknown{number}/", timeout=30)
+    assert [host for _, host in adapter._router._breakers] == ["unknown2", "unknown3"]
 
 
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])
