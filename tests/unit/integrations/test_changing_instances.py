@@ -20,7 +20,7 @@ import requests
 
 from kvstore.client import AsyncClient, Client, ClientClosedError
 from kvstore.client.registry import CircuitBreaker, RetryPolicy, Status, liveness
-from kvstore.integrations import breakers
+from kvstore.integrations import breakers, services
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
@@ -31,6 +31,7 @@ from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Req
 from tests.unit.integrations.test_http_clients import (
     FAST,
     URL,
+    InOrder,
     Site,
     every_library,
     registry,
@@ -204,6 +205,52 @@ def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
     assert len(failures) == 2
 
 
+@pytest.mark.parametrize(
+    ("library", "noticed_by"), [*((each, "transport") for each in LIBRARIES), (Aiohttp, "total")]
+)
+def test_unreachable_instances_leave_time_for_a_reachable_one(
+    site: Site, library, noticed_by: str
+) -> None:
+    backends, limit_s = [site.add() for _ in range(3)], within_s(0.1)
+    caller = site.in_order(library, timeout=limit_s if noticed_by == "transport" else None)
+    timeout = aiohttp.ClientTimeout(total=limit_s) if noticed_by == "total" else None
+    caller.send("GET", URL, headers={"Connection": "close"})
+    with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
+        assert caller.send("POST", URL, b"a", timeout=timeout).text == str(backends[2].port)
+    assert [one.body for each in backends for one in each.received] == [b"", b"a"]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchronous: bool) -> None:
+    backends, limit_s = [site.add(), site.add()], within_s(0.1)
+    handler = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
+    threads = site.stack.enter_context(ThreadPoolExecutor(1))
+    server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Echo": handler})])
+    site.register("127.0.0.1", port=server.add_insecure_port("127.0.0.1:0"))
+    server.start()
+    site.stack.callback(server.stop, None)
+
+    async def main() -> bytes:
+        async with (
+            AsyncClient(site.endpoint) as client,
+            client.registry.resolver("payment", balancer=InOrder()) as resolver,
+            resolver.channel() as channel,
+        ):
+            await resolver.wait_ready(30)
+            return await channel.unary_unary("/s/Echo")(b"a", timeout=limit_s)
+
+    with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
+        if asynchronous:
+            assert asyncio.run(main()) == b"a"
+            return
+        with (
+            site.client.registry.resolver("payment", balancer=InOrder()) as resolver,
+            resolver.channel() as channel,
+        ):
+            resolver.wait_ready(30)
+            assert channel.unary_unary("/s/Echo")(b"a", timeout=limit_s) == b"a"
+
+
 @every_library
 def test_one_timeout_is_enough_to_skip_an_instance(site: Site, library, monkeypatch) -> None:
     monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 10)
@@ -315,6 +362,15 @@ def test_sessions_share_an_adapter(site: Site, monkeypatch) -> None:
     assert [get(each) for each in range(8)] == [200] * 8
     assert len(bad.received) - before <= 1, "closing a session discarded the instances' state"
     assert all(each._connection.closed for each in clients)
+
+
+def test_state_that_outlives_sessions_is_limited(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(services, "SERVICES_MAX", 2)
+    adapter = ServiceAdapter(site.client, retry=RetryPolicy(attempts=1))
+    for number in range(4):
+        with adapter.mount(requests.Session()) as session, pytest.raises(requests.ConnectionError):
+            session.get(f"http://unknown{number}/", timeout=30)
+    assert [host for _, host in adapter._router._breakers] == ["unknown2", "unknown3"]
 
 
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])

@@ -119,6 +119,15 @@ def test_early_cancellation_reveals_nothing() -> None:
     assert service.attempts == dict.fromkeys(service.ids, 1)
 
 
+def test_one_cancellation_does_not_condemn_an_instance_that_is_known_to_be_slow() -> None:
+    service = Service(2)
+    for service.latency_s in (0.3, 0.01):
+        service.call()
+    service.faults = {"00": "hang"}
+    assert service.failures(4, cancel_after_s=0.1) == 2
+    assert service.failures(20, cancel_after_s=0.1) == 0
+
+
 def test_slow_instance_returns_after_an_unusually_short_timeout() -> None:
     service = Service(2)
     service.latency_s = 2.0
@@ -163,6 +172,21 @@ def test_slow_request_does_not_condemn_an_instance_that_serves_others() -> None:
     service.failures(100)
     plan.done(attempt, TimeoutError())
     assert {service.resolver.pick().id for _ in range(2)} == {"00", "01"}
+
+
+def test_connection_is_abandoned_only_if_the_call_can_move_on() -> None:
+    def limit_s(service: Service) -> float | None:
+        service.resolver.pick()
+        return service.resolver._connect_timeout_s(instance(service.ids[-1]), None)
+
+    service = Service(2)
+    assert limit_s(service) == 2
+    service.kill_all_but_last(REFUSED)
+    service.failures(2)
+    assert limit_s(service) is None
+    assert limit_s(Service(1)) is None
+    assert limit_s(Service(2, retry=RetryPolicy(attempts=1))) is None
+    assert limit_s(Service(2, budget=RetryBudget())) is None
 
 
 def test_explicit_settings_keep_their_meaning() -> None:
