@@ -35,7 +35,8 @@ __all__ = ("SERVICES_MAX", "DiscoveryOptions", "Route", "Router", "Service")
 PoolT = TypeVar("PoolT")
 
 SERVICES_MAX = 256
-"""The maximum number of unlisted services that one transport watches."""
+"""The maximum number of unlisted services that one transport watches. Names with an underscore,
+which are often other hosts, have a limit of their own, beyond which they go to DNS."""
 
 _DEFAULT_PORTS = {"http": 80, "https": 443, "ws": 80, "wss": 443}
 _SHORT_NAME = re.compile(r"(?!localhost$|\d+$)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -206,6 +207,15 @@ class Router(Generic[PoolT]):
         scope = self._scope()
         with scope.lock:
             if key not in scope.routes:
+                unlisted = scope.routes.keys() - self._listed.keys()
+                similar = sum(("_" in each) == ("_" in key) for each in unlisted)
+                if key not in self._listed and similar >= SERVICES_MAX:
+                    if "_" in key:
+                        return None
+                    raise NoInstanceError(
+                        f"cannot watch more than {SERVICES_MAX} unlisted services; list {key!r} in "
+                        "services="
+                    )
                 scope.routes[key] = self._create(key, scope)
             return scope.routes[key]
 
@@ -277,11 +287,6 @@ class Router(Generic[PoolT]):
         service = self._listed.get(key)
         optional = service is None and "_" in key
         if service is None:
-            if len(scope.routes.keys() - self._listed.keys()) >= SERVICES_MAX:
-                raise NoInstanceError(
-                    f"cannot watch more than {SERVICES_MAX} unlisted services; list {key!r} in "
-                    "services="
-                )
             # A service whose instances are all unhealthy still owns its name.
             selection = Selection(health=Health.ALL) if optional else HEALTHY
             service = self._with_defaults(key, Service(selection=selection))
@@ -302,7 +307,7 @@ class Router(Generic[PoolT]):
             DefaultBreakers(f"{service.namespace}/{service.name}", resolver._liveness),
         )
         resolver._liveness = breakers.liveness
-        for oldest in list(self._breakers)[: -SERVICES_MAX - len(self._listed)]:
+        for oldest in list(self._breakers)[: -2 * SERVICES_MAX - len(self._listed)]:
             self._breakers.pop(oldest, None)
         if service.breaker is True:
             return Route(service, resolver, None, pool, breakers, optional)

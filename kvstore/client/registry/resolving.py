@@ -250,7 +250,7 @@ class ResolverBase:
             options.balancer.ended(instance.id)
         if error is not None and not isinstance(error, Exception):
             # The caller's own timeout arrives as a cancellation, but so does a change of mind.
-            if not liveness.is_stall(instance.id, waited_s):
+            if not (options.skip_down and liveness.is_stall(instance.id, waited_s)):
                 return
             error = TimeoutError(f"canceled after {waited_s:.2f} s without a response")
         if error is None or options.judge(error) is Failure.CALLER:

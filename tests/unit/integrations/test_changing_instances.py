@@ -367,10 +367,10 @@ def test_sessions_share_an_adapter(site: Site, monkeypatch) -> None:
 def test_state_that_outlives_sessions_is_limited(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(services, "SERVICES_MAX", 2)
     adapter = ServiceAdapter(site.client, retry=RetryPolicy(attempts=1))
-    for number in range(4):
+    for number in range(6):
         with adapter.mount(requests.Session()) as session, pytest.raises(requests.ConnectionError):
             session.get(f"http://unknown{number}/", timeout=30)
-    assert [host for _, host in adapter._router._breakers] == ["unknown2", "unknown3"]
+    assert [host for _, host in adapter._router._breakers] == [f"unknown{n}" for n in range(2, 6)]
 
 
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])

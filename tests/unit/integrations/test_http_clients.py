@@ -449,6 +449,7 @@ def test_which_hosts_are_services(site: Site, monkeypatch) -> None:
     assert resolve("http://pay.shop/", services=listed) == "shop/payment"
     with pytest.raises(NoInstanceError, match="list 'order' in services="):
         resolve("http://order/")
+    assert resolve("http://some_container/") is None
 
 
 @pytest.mark.parametrize(

@@ -205,6 +205,14 @@ def test_explicit_settings_keep_their_meaning() -> None:
     assert service.attempts == dict.fromkeys(service.ids, 300)
 
 
+def test_explicit_outlier_detection_ignores_cancellations() -> None:
+    outliers = Outliers()
+    service = Service(2, outliers=outliers)
+    service.latency_s = 5
+    service.failures(20, cancel_after_s=0.05)
+    assert not outliers.ejected()
+
+
 @pytest.mark.parametrize("outliers", [None, mesh_pb2.Outliers()])
 def test_mesh_policy_skips_instances_unless_it_configures_outlier_detection(outliers) -> None:
     service = Service(3)
