@@ -62,6 +62,15 @@ def is_denied(client: RawZooKeeper, credentials: str) -> bool:
     return not client.log_in(credentials) and client.call(frames.get_data("/")).error == NO_AUTH
 
 
+def failed_logins(member: Member, user: str) -> int:
+    with member.connect("root:root") as marker:
+        source = f"127.0.0.1:{marker.socket.getsockname()[1]}"
+    until(lambda: member.audited(kind="login", source=source))
+    events = map(json.loads, member.audit_log.read_text().split("\n")[:-1])
+    wanted = {"kind": "login", "result": "denied", "user": user}.items()
+    return sum(wanted <= event.items() for event in events)
+
+
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     """The user in --zookeeper-user does not exist at first."""
@@ -242,6 +251,43 @@ def test_credentials_may_arrive_in_any_order(secured: Member) -> None:
     with secured.connect() as client:
         assert is_denied(client, "mistyped-password")
     assert "mistyped" not in secured.audit_log.read_text() + secured.server.log()
+
+
+@pytest.mark.parametrize("login", ["token", "password", "other-token"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_acl_identity_is_no_failed_login(secured: Member, login: str, order: int) -> None:
+    """The identity has the name of a kvstore user, as it may after a migration."""
+    name = f"{login}{order}"
+    secured.add_user(name)
+    secret = f"{name}-secret"
+    if login != "password":
+        owner = name if login == "token" else "root"
+        secret = secured.root.call(users.token_create(name, owner))
+    acl = make_digest_acl(name, "old", read=True)
+    with secured.connect("root:root") as root:
+        assert not root.call(frames.create(f"/{name}", acl=((acl.perms, *acl.id),))).error
+    for _ in range(8):
+        with secured.connect() as client:
+            for credentials in (f"{name}:{secret}", f"{name}:old")[::order]:
+                assert client.log_in(credentials) == 0
+            assert not client.call(frames.get_data(f"/{name}")).error
+    # A password that has not been seen before may be a guess.
+    is_guess = login == "other-token" or (login, order) == ("password", -1)
+    assert failed_logins(secured, name) == is_guess
+
+
+def test_guesses_are_failed_logins_with_or_without_access(secured: Member) -> None:
+    secured.add_user("target")
+    for guess in ("first", "second"):
+        with secured.connect("root:root") as client:
+            assert client.log_in(f"target:{guess}") == 0
+            assert not client.call(frames.get_data("/")).error
+    with secured.connect() as client:
+        assert is_denied(client, "target:first")
+    assert failed_logins(secured, "target") == 3
+    secured.root.call(users.user_passwd("target", "first"))
+    with secured.connect("target:first"):
+        pass
 
 
 def test_audit_log_omits_the_secrets_in_a_dubbo_url(member: Member) -> None:

@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 
 EPHEMERAL: Final = 1
 SEQUENTIAL: Final = 2
-NO_NODE, BAD_VERSION, NODE_EXISTS, SESSION_EXPIRED = -101, -103, -110, -112
-EVENT_XID, PING_XID, SET_WATCHES_XID = -1, -2, -8
+NO_NODE, NO_AUTH, BAD_VERSION, NODE_EXISTS, SESSION_EXPIRED = -101, -102, -103, -110, -112
+RUNTIME_INCONSISTENCY, NO_CHILDREN_FOR_EPHEMERALS, NOT_EMPTY, INVALID_ACL = -2, -108, -111, -114
+EVENT_XID, PING_XID, AUTH_XID, SET_WATCHES_XID = -1, -2, -4, -8
 CREATED, DELETED, DATA_CHANGED, CHILDREN_CHANGED = 1, 2, 3, 4
 
 _INT: Final = struct.Struct(">i")
@@ -29,7 +30,18 @@ def _text(value: str) -> bytes:
     return _buffer(value.encode())
 
 
-_OPEN_ACL: Final = struct.pack(">ii", 1, 31) + _text("world") + _text("anyone")
+Acl = tuple[tuple[int, str, str], ...]
+"""The permission bits, scheme and ID of each entry."""
+
+
+def _acl(acl: Acl) -> bytes:
+    entries = (_INT.pack(perms) + _text(scheme) + _text(name) for perms, scheme, name in acl)
+    return _INT.pack(len(acl)) + b"".join(entries)
+
+
+READ, WRITE, CREATE, DELETE, ADMIN, ALL = 1, 2, 4, 8, 16, 31
+OPEN_ACL: Final = ((ALL, "world", "anyone"),)
+_OPEN_ACL: Final = _acl(OPEN_ACL)
 PING: Final = _INT.pack(11)
 CLOSE: Final = _INT.pack(-11)
 
@@ -46,8 +58,9 @@ def connect(
     return _buffer(fields + _buffer(password) + b"\0")
 
 
-def create(path: str, data: bytes = b"", flags: int = 0) -> bytes:
-    return _INT.pack(1) + _text(path) + _buffer(data) + _OPEN_ACL + _INT.pack(flags)
+def create(path: str, data: bytes = b"", flags: int = 0, acl: Acl = OPEN_ACL) -> bytes:
+    encoded = _OPEN_ACL if acl is OPEN_ACL else _acl(acl)
+    return _INT.pack(1) + _text(path) + _buffer(data) + encoded + _INT.pack(flags)
 
 
 def delete(path: str, version: int = -1) -> bytes:
@@ -60,6 +73,18 @@ def get_data(path: str, *, watch: bool = False) -> bytes:
 
 def set_data(path: str, data: bytes, version: int = -1) -> bytes:
     return _INT.pack(5) + _text(path) + _buffer(data) + _INT.pack(version)
+
+
+def set_acl(path: str, acl: Acl, version: int = -1) -> bytes:
+    return _INT.pack(7) + _text(path) + _acl(acl) + _INT.pack(version)
+
+
+def check(path: str, version: int = -1) -> bytes:
+    return _INT.pack(13) + _text(path) + _INT.pack(version)
+
+
+def add_auth(credentials: str) -> bytes:
+    return struct.pack(">ii", 100, 0) + _text("digest") + _text(credentials)
 
 
 def sync(path: str) -> bytes:
@@ -81,8 +106,23 @@ def set_watches(zxid: int, data: Sequence[str], children: Sequence[str]) -> byte
     return struct.pack(">iq", 101, zxid) + b"".join(lists)
 
 
-def add_persistent_watch(path: str) -> bytes:
-    return _INT.pack(106) + _text(path) + _INT.pack(0)
+def set_watches2(
+    zxid: int,
+    data: Sequence[str],
+    children: Sequence[str],
+    persistent: Sequence[str],
+    recursive: Sequence[str],
+) -> bytes:
+    lists = (_INT.pack(len(each)) + b"".join(map(_text, each)) for each in (persistent, recursive))
+    return _INT.pack(105) + set_watches(zxid, data, children)[4:] + b"".join(lists)
+
+
+def add_persistent_watch(path: str, *, recursive: bool = False) -> bytes:
+    return _INT.pack(106) + _text(path) + _INT.pack(recursive)
+
+
+def remove_persistent_watch(path: str, *, recursive: bool = False) -> bytes:
+    return _INT.pack(18) + _text(path) + _INT.pack(4 + recursive)
 
 
 def split(received: bytes) -> tuple[list[bytes], bytes]:
@@ -149,3 +189,17 @@ class Reply:
 
     def stat(self) -> Stat:
         return Stat(*_STAT.unpack(self._take(_STAT.size)))
+
+    def results(self) -> list[tuple[int, str | Stat | None]]:
+        """Returns each error code of a multi, with the path of a create or the Stat of a set."""
+        results: list[tuple[int, str | Stat | None]] = []
+        while True:
+            kind, is_last, _ = self.integer(), self._take(1) != b"\0", self.integer()
+            if is_last:
+                return results
+            if kind == -1:
+                results.append((self.integer(), None))
+            else:
+                results.append(
+                    (0, self.text() if kind == 1 else self.stat() if kind == 5 else None)
+                )

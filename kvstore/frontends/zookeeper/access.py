@@ -128,7 +128,8 @@ class ConnectionAccess:
         """Tries the pending credentials as logins. Raises EtcdError if they cannot be verified.
 
         Clients send them in any order, and those that are no login are still identities for ACLs.
-        An unknown name therefore counts as a failed login only if there is nothing else to try.
+        They are tried as a password only if that could succeed and add a user, so they do not count
+        as failed logins while the client has access.
         """
         policy, peer = self._policy, self._peer
         logins = policy.logins
@@ -136,9 +137,17 @@ class ConnectionAccess:
         self.pending = {}
         await policy.node.linearize()
         tried = False
-        for name, password in pairs:
-            principal = logins.by_token(password, peer)
-            if principal is None and name in policy.authenticator.auth.users:
+        tokens = [logins.by_token(password, peer) for _, password in pairs]
+        for (name, password), principal in zip(pairs, tokens, strict=True):
+            is_logged_in = any(
+                each and each.user == name and each.method != AuthMethod.CERTIFICATE
+                for each in (self._user, *tokens)
+            )
+            if (
+                principal is None
+                and name in policy.authenticator.auth.users
+                and not (is_logged_in or logins.has_failed(name, password, peer))
+            ):
                 tried = True
                 principal = await logins.by_password(name, password, peer)
             if principal is None:
@@ -150,7 +159,7 @@ class ConnectionAccess:
                 policy.warn(peer.partition(":")[2], principal)
                 logins.audit(principal, peer, DENIED)
         if not tried and not self.may_read:
-            # It takes as long as a wrong password, and so does not reveal which users exist.
+            # It takes as long as a new wrong password, and so does not reveal which users exist.
             name, password = pairs[0]
             await logins.by_password(name, password, peer)
 

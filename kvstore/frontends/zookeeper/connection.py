@@ -27,6 +27,8 @@ FRAME_BYTES_MAX: Final = 0xFFFFF
 """ZooKeeper's default for `jute.maxbuffer`."""
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The time to send the connect request and, if one is required, a login."""
+_CREDENTIALS_GAP_S: Final = 0.5
+"""The time after a client's credentials in which more of them may follow."""
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
 _REMEDIES: Final[dict[int, str]] = {
@@ -66,6 +68,7 @@ class Connection(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         """The login or four-letter command in progress."""
         self._logging_in = False
+        self._credentials_at = 0.0
         self._input = bytearray()
         self._reservation = BufferReservation()
         self._output: list[bytes] = []
@@ -228,6 +231,7 @@ class Connection(asyncio.Protocol):
         xid, request = decode_request(frame)
         if type(request) is AddAuth and request.scheme == "digest":
             self._access.add_credentials(request[1])
+            self._credentials_at = monotonic()
         if type(request) is Unsupported and request.opcode in _REMEDIES:
             self._listener.warn(self.address, _REMEDIES[request.opcode])
         elif not self._sampled_xid and xid > 0:
@@ -270,7 +274,8 @@ class Connection(asyncio.Protocol):
             self._drop("timeout")
         elif self._waiting_since and now - self._waiting_since > read_timeout_s(len(self._input)):
             self._drop("timeout")
-        self._start_login()  # For a client that has sent nothing after its credentials.
+        if now - self._credentials_at > _CREDENTIALS_GAP_S:
+            self._start_login()  # For a client that has sent nothing after its credentials.
 
     # ---- sending -------------------------------------------------------------------------
 

@@ -44,6 +44,8 @@ class Logins:
         self._guessers: dict[tuple[str, str], None] = {}
         """The address and user of attempts that have not succeeded. They cannot use `_verified`,
         whose quick response would let them guess without the delay after failures."""
+        self._wrong: dict[bytes, None] = {}
+        """The recent attempts that failed (see `_attempt_key`), oldest first."""
 
     def by_token(self, token: str, peer: str) -> Principal | None:
         """Returns the principal of a long-lived token, or None if there is no such token."""
@@ -53,6 +55,16 @@ class Logins:
         principal = Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
         self.audit(principal, peer, OK)
         return principal
+
+    def has_failed(self, name: str, password: str, peer: str) -> bool:
+        """Returns whether this host has tried these credentials before, and they are still wrong.
+        Sending them again is not another guess."""
+        return self._attempt_key(name, password, peer) in self._wrong
+
+    def _attempt_key(self, name: str, password: str, peer: str) -> bytes:
+        user = self._authenticator.auth.users.get(name)
+        attempt = peer.rpartition(":")[0], name, password, user and user.password
+        return blake2b(repr(attempt).encode(), key=self._key).digest()
 
     async def by_password(self, name: str, password: str, peer: str) -> Principal | None:
         """Returns None if the password is wrong. Raises EtcdError if it cannot be verified."""
@@ -67,8 +79,13 @@ class Logins:
                 self._guessers[attempt] = None
                 if len(self._guessers) > _CACHE_SIZE:
                     self._clear()
+            attempt_key = self._attempt_key(name, password, peer)
             principal = await self._verify(name, password, peer)
-            if principal is not None:
+            if principal is None:
+                self._wrong[attempt_key] = None
+                if len(self._wrong) > _CACHE_SIZE:
+                    del self._wrong[next(iter(self._wrong))]
+            else:
                 self._guessers.pop(attempt, None)
                 if len(self._verified) >= _CACHE_SIZE:
                     self._clear()
