@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -57,7 +58,7 @@ class Reaper:
             self.scan_soon()
 
     def scan_soon(self) -> None:
-        """Schedules a scan."""
+        """Schedules a scan for ended sessions."""
         self._scan_at = 0.0
         self._wake.set()
 
@@ -67,37 +68,55 @@ class Reaper:
 
     async def run(self) -> None:
         """Runs until it is canceled."""
-        node = self._tree.node
         await self._tree.ready()
+        # Locks and elections wait for the end of a session, so it must not queue behind cleanup.
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._repeat(self._reap_sessions))
+            tasks.create_task(self._repeat(self._reap_nodes))
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._scan_at - node.clock()):
-                    await self._wake.wait()
-            if not node.is_leader:
-                await asyncio.sleep(_FOLLOWER_DELAY_S)
-            self._wake.clear()
-            ended, self._ended = self._ended, set()
             try:
-                if node.clock() >= self._scan_at:
-                    self._scan_at = node.clock() + self._interval_s
-                    await self._scan()
-                else:
-                    await self.close_sessions(ended)
+                await work()
             except EtcdError as error:
                 detach(error)
                 _LOG.debug("cannot delete expired ZooKeeper nodes: %s", error)
-                self._scan_at = 0.0
                 await asyncio.sleep(_RETRY_S)
             except Exception:
                 _LOG.exception("cannot delete expired ZooKeeper nodes")
+                await asyncio.sleep(_RETRY_S)
 
-    async def _scan(self) -> None:
+    async def _reap_sessions(self) -> None:
+        node = self._tree.node
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._scan_at - node.clock()):
+                await self._wake.wait()
+        await self._yield_to_leader()
+        self._wake.clear()
+        ended, self._ended = self._ended, set()
+        try:
+            if node.clock() >= self._scan_at:
+                self._scan_at = node.clock() + self._interval_s
+                await self._close(await self._tree.scan(TreeView.orphaned_sessions))
+            else:
+                await self.close_sessions(ended)
+        except EtcdError:
+            self._scan_at = 0.0
+            raise
+
+    async def _reap_nodes(self) -> None:
         tree = self._tree
-        await self._close(await tree.scan(TreeView.orphaned_sessions))
+        await self._yield_to_leader()
+        next_at = tree.node.clock() + self._interval_s
         paths = await tree.scan(lambda view: view.reapable(tree.node.wall_ms()))
         for start in range(0, len(paths), _CONCURRENT_COMMANDS):
             chunk = paths[start : start + _CONCURRENT_COMMANDS]
             await asyncio.gather(*[tree.write([Reap(path)]) for path in chunk])
+        await asyncio.sleep(next_at - tree.node.clock())
+
+    async def _yield_to_leader(self) -> None:
+        if not self._tree.node.is_leader:
+            await asyncio.sleep(_FOLLOWER_DELAY_S)
 
     async def _close(self, session_ids: list[int]) -> None:
         for start in range(0, len(session_ids), _CONCURRENT_COMMANDS):
