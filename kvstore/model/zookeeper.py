@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 from urllib.parse import unquote_plus, urlsplit
 
@@ -157,10 +157,13 @@ def is_dubbo_application(instance: Instance) -> bool:
     return "dubbo.metadata.storage-type" in instance.metadata
 
 
-def curator_names(instance: Instance) -> tuple[str, str]:
+def curator_names(
+    instance: Instance, is_taken: Callable[[str], object] | None = None
+) -> tuple[str, str]:
     """Returns the names of the service's node and the instance's node, as they were registered.
 
-    Outside the `default` namespace, the service's node is `<service>.<namespace>`.
+    Outside the `default` namespace, the service's node is `<service>.<namespace>`. The
+    registered names are ignored if `is_taken` reports that another namespace has the first one.
     """
     original = _original(instance)
     name, id_ = original.get("name"), original.get("id")
@@ -171,6 +174,7 @@ def curator_names(instance: Instance) -> tuple[str, str]:
         and _NODE_NAME.fullmatch(name)
         and _NODE_NAME.fullmatch(id_)
         and InstanceName(DEFAULT_NAMESPACE, label_of(name), id_of(id_)) == instance.name
+        and not (is_taken and is_taken(name))
     ):
         return name, id_
     name = instance.service
@@ -180,13 +184,13 @@ def curator_names(instance: Instance) -> tuple[str, str]:
     return name, "%2E" * len(instance.id) if instance.id in (".", "..") else instance.id
 
 
-def to_curator(instance: Instance) -> bytes:
-    """Converts an instance from any API to the data of its node.
+def to_curator(instance: Instance, names: tuple[str, str] | None = None) -> bytes:
+    """Converts an instance from any API to the data of its node, by default at `curator_names`.
 
     The payload is null by default, because a client fails on a class that it does not have, and
     null is valid for every class.
     """
-    name, id_ = curator_names(instance)
+    name, id_ = names or curator_names(instance)
     original = _original(instance)
     payload = original.get("payload")
     if instance.metadata.get(_PAYLOAD_OPTION) == "spring":
@@ -213,7 +217,7 @@ def to_curator(instance: Instance) -> bytes:
     try:
         return json.dumps(record, separators=(",", ":")).encode()
     except RecursionError:
-        return to_curator(instance._replace(extra={}))
+        return to_curator(instance._replace(extra={}), names)
 
 
 def _uri_spec(port: str) -> dict[str, Any]:

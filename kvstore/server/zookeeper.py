@@ -97,6 +97,7 @@ async def _serving(settings: ZooKeeperSettings, context: ComponentContext) -> As
             from kvstore.frontends.zookeeper.bridge import Bridge
 
             bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
+            server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
         context.api.zookeeper.importer = partial(import_nodes, server.tree)
         listener = ZooKeeperListener(node, context.api, server, settings)

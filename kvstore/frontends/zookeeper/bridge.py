@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.zookeeper.bridge_access import BridgeAccess
 from kvstore.frontends.zookeeper.bridge_nodes import BridgeContext
+from kvstore.frontends.zookeeper.bridge_ownership import Ownership
 from kvstore.frontends.zookeeper.bridge_publisher import Publisher
 from kvstore.frontends.zookeeper.bridge_registrar import Registrar
 
@@ -30,7 +31,8 @@ __all__ = ("Bridge",)
 _LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5
 _RETRY_S: Final = 0.5
-_AUTH_POLL_S: Final = 0.25
+_POLL_S: Final = 0.25
+"""The interval at which an idle bridge looks for changes to users and namespaces."""
 
 
 class Bridge:
@@ -40,7 +42,9 @@ class Bridge:
         self._access = BridgeAccess(tree.prefix)
         self._context = BridgeContext(node, catalog, tree, services_path, self._current_access)
         registrar = Registrar(self._context)
-        self._reconcilers = (registrar, Publisher(self._context, registrar.owns))
+        self.ownership = Ownership(self._context, registrar.owns)
+        self._publisher = Publisher(self._context, registrar.owns, self.ownership)
+        self._reconcilers = (registrar, self._publisher)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -88,9 +92,10 @@ class Bridge:
         while True:
             while not reconciler.wakeup.is_set():
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(_AUTH_POLL_S):
+                    async with asyncio.timeout(_POLL_S):
                         await reconciler.wakeup.wait()
                 self._current_access()
+                self._publisher.check_names()
             if not context.node.is_leader:
                 await asyncio.sleep(_FOLLOWER_DELAY_S)
             reconciler.wakeup.clear()

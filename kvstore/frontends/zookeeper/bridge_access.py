@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.model.names import InstanceName, ServiceName, instance_key
+from kvstore.model.names import InstanceName, ServiceName, instance_key, service_prefix
 from kvstore.registry.authorization import may_read
 from kvstore.store.statemachine import AuthMethod, Principal, UserPermissions
 
@@ -49,6 +49,14 @@ class BridgeAccess:
         key = instance_key(name)
         writers = self._writers.items()
         return next((user for user, each in writers if not each.writable.covers(key, b"")), None)
+
+    def outsiders(self, service: ServiceName) -> list[str]:
+        """Returns the users that can write nodes but not this service, if it may be published."""
+        start = service_prefix(service)
+        end = start[:-1] + b"0"
+        writers = self._writers.items()
+        users = [user for user, each in writers if not each.writable.covers(start, end)]
+        return users if users and self.denied_reader(service) is None else []
 
     def denied_reader(self, service: ServiceName) -> str | None:
         """Returns a user that can read nodes but may not read this service."""

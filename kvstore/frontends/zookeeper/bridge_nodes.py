@@ -11,11 +11,11 @@ from kvstore.store.statemachine.znodes import PUBLISHED_ACL, PUBLISHED_VERSION, 
 if TYPE_CHECKING:
     from kvstore.frontends.zookeeper.bridge_access import BridgeAccess
     from kvstore.frontends.zookeeper.tree import Tree
-    from kvstore.registry.catalog import Catalog
+    from kvstore.registry.catalog import Catalog, CatalogEntry
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine import Job
 
-__all__ = ("BATCH_BYTES", "BridgeContext", "is_published", "take")
+__all__ = ("BATCH_BYTES", "BridgeContext", "is_imported", "is_published", "take")
 
 T = TypeVar("T")
 
@@ -38,6 +38,16 @@ class BridgeContext(NamedTuple):
     async def get_nodes(self, paths: Iterable[str]) -> dict[str, Znode | None]:
         """Reads nodes at one revision."""
         return await self.tree.read(lambda view: {path: view.get(path) for path in paths})
+
+    async def children(self, path: str) -> list[str]:
+        """Lists the paths of a node's children."""
+        return await self.tree.scan(lambda tree: _children(tree, path))
+
+    async def first_leaf(self, path: str) -> str:
+        """Returns the first node without children at or below a path."""
+        while children := await self.children(path):
+            path = children[0]
+        return path
 
     async def instance_paths(self, *, dubbo: bool) -> list[str]:
         """Lists the nodes in Curator's layout and, with `dubbo`, Dubbo's provider nodes."""
@@ -66,6 +76,14 @@ def _children(tree: TreeView, path: str) -> Job[list[str]]:
 def is_published(node: Znode) -> bool:
     """Returns whether the bridge created the node for an instance of another API."""
     return node.acl == PUBLISHED_ACL and node.stat.version >= PUBLISHED_VERSION
+
+
+def is_imported(entry: CatalogEntry) -> bool:
+    """Returns whether `service import` copied the instance. The application's own registration
+    replaces such a copy."""
+    return (
+        not entry.lease and entry.instance is not None and "imported_from" in entry.instance.extra
+    )
 
 
 def take(items: set[T]) -> list[T]:

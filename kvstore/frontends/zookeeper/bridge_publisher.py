@@ -1,8 +1,8 @@
 """Publishes the routable instances of other APIs as nodes in Curator's format.
 
 The nodes are real, so stats, watches and ordering need no special cases. Their ACL makes them
-read-only and distinguishes them from clients' nodes, which are never changed. Their parents are
-containers, which disappear when they are empty.
+read-only and distinguishes them from clients' nodes, which are removed only from a reserved path
+(see `bridge_ownership`). Their parents are containers, which disappear when they are empty.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from kvstore.frontends.zookeeper.bridge_nodes import (
     is_published,
     take,
 )
+from kvstore.frontends.zookeeper.bridge_ownership import Ownership
 from kvstore.model.instances import Instance
-from kvstore.model.names import InstanceName, ServiceName
+from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import Capacity, StandbyRule
 from kvstore.model.zookeeper import curator_names, is_dubbo_application, to_curator
 from kvstore.store.statemachine.znodes import (
@@ -34,6 +35,7 @@ from kvstore.store.statemachine.znodes import (
     Operation,
     SetData,
     Znode,
+    parent_of,
 )
 
 if TYPE_CHECKING:
@@ -77,16 +79,25 @@ class _HealthyInstances:
 class Publisher:
     """Makes the nodes under the services path match the registry."""
 
-    def __init__(self, context: BridgeContext, has_node: Callable[[CatalogEntry], bool]) -> None:
+    def __init__(
+        self,
+        context: BridgeContext,
+        has_node: Callable[[CatalogEntry], bool],
+        ownership: Ownership | None = None,
+    ) -> None:
         """`has_node` identifies the instances that were registered from nodes."""
         self._context = context
         self._catalog = context.catalog
         self._has_node = has_node
+        self._ownership = ownership or Ownership(context, has_node)
         self._base = context.services_path.rstrip("/") + "/"
         self.wakeup = asyncio.Event()
         self._stale = True
         self._dirty_names: set[InstanceName] = set()
         self._dirty_paths: set[str] = set()
+        self._dirty_directories: set[str] = set()
+        self._dotted_names: dict[str, ServiceName | None] = {}
+        """The names with a dot that `default` instances ask for, and their owners at that time."""
         self._services: dict[ServiceName, _HealthyInstances] = {}
         self._paths: dict[InstanceName, str] = {}
         self._desired: dict[str, dict[InstanceName, Instance]] = {}
@@ -98,6 +109,12 @@ class Publisher:
         """Schedules a comparison of all instances and nodes."""
         self._stale = True
         self.wakeup.set()
+
+    def check_names(self) -> None:
+        """Schedules a reload if a namespace has taken or released the name of a directory."""
+        owner_of = self._ownership.namespaced
+        if any(owner_of(name) != owner for name, owner in self._dotted_names.items()):
+            self.reload()
 
     def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
         """Schedules the changed nodes."""
@@ -119,9 +136,13 @@ class Publisher:
 
     async def reconcile(self) -> None:
         """Processes the scheduled changes. After an EtcdError, the rest remains scheduled."""
+        self.check_names()
         if self._stale:
             await self._scan()
         await self._update_desired()
+        for directory in list(self._dirty_directories):
+            self._dirty_paths.update(await self._context.children(directory))
+            self._dirty_directories.discard(directory)
         # Deletions are separate and first, because a full store rejects a multi with a create.
         paths = set(self._dirty_paths)
         for group in (paths - self._desired.keys(), paths & self._desired.keys()):
@@ -141,6 +162,7 @@ class Publisher:
         except EtcdError:
             self._stale = True
             raise
+        self._dotted_names.clear()
         for service in {*self._catalog.services, *self._services}:
             self._dirty_names.update(each.name for each in self._catalog.entries(service))
             if (healthy := self._services.get(service)) is not None:
@@ -160,6 +182,8 @@ class Publisher:
         instance = entry.instance if entry is not None else None
         if instance is not None and not instance.routable:
             instance = None
+        if instance and name.namespace != DEFAULT_NAMESPACE and name.of not in self._services:
+            self._dirty_directories.add(self._base + curator_names(instance)[0])
         healthy = self._services.setdefault(name.of, _HealthyInstances())
         if healthy.replace(name.id, instance):
             self._dirty_names.update(each.name for each in healthy.by_id.values())
@@ -174,7 +198,9 @@ class Publisher:
             return
         if self._has_node(entry) or self._is_denied(name.of, healthy):
             return
-        path = self._paths[name] = self._base + "/".join(curator_names(instance))
+        if name.namespace == DEFAULT_NAMESPACE and "." in (wanted := curator_names(instance)[0]):
+            self._dotted_names.setdefault(wanted, self._ownership.namespaced(wanted))
+        path = self._paths[name] = self._base + "/".join(self._ownership.names(instance))
         self._desired.setdefault(path, {})[name] = instance
         self._dirty_paths.add(path)
 
@@ -198,6 +224,7 @@ class Publisher:
         await self._catalog.wait_in_sync()
         await self._update_desired()
         self._context.access()
+        self.check_names()
         if self._stale:
             self._dirty_paths.update(paths)
             return
@@ -209,9 +236,14 @@ class Publisher:
             if size >= BATCH_BYTES:
                 self._retry([path])
                 continue
-            desired = self._desired.get(path)
-            data = to_curator(desired[min(desired)]) if desired else None
-            changes = _operations(path, nodes[path], data)
+            data = None
+            if desired := self._desired.get(path):
+                instance = desired[min(desired)]
+                data = to_curator(instance, self._ownership.names(instance))
+            changes = await self._evictions(path, nodes, data)
+            if changes and changes[0] in operations:
+                continue  # Several instances are blocked by one directory.
+            changes = changes or _operations(path, nodes[path], data)
             if not changes:
                 self._rejected.discard(path)
                 continue
@@ -238,6 +270,33 @@ class Publisher:
             self._rejected.add(failed)
             _LOG.warning("cannot update ZooKeeper node %r: %s", failed, Code(outcome.code).name)
         self._retry([path for path in paths if path != failed])
+
+    async def _evictions(
+        self, path: str, nodes: dict[str, Znode | None], data: bytes | None
+    ) -> list[Operation]:
+        """Returns the next step in removing what clients have put at a reserved path, if any."""
+        directory = parent_of(path)
+        node, parent = nodes[path], nodes[directory]
+        is_blocked = data is not None and parent is not None and parent.stat.ephemeral_owner
+        if not (
+            is_blocked or (node is not None and (node.stat.num_children or not is_published(node)))
+        ):
+            return []
+        # An unused directory may hold other data, from before its namespace existed.
+        service = self._ownership.namespaced(directory.removeprefix(self._base))
+        if not ((data or service in self._services) and self._ownership.is_reserved(path)):
+            return []
+        self._retry([path])
+        if node is not None and node.stat.num_children:
+            return [Delete(await self._context.first_leaf(path))]
+        _LOG.warning(
+            "deleting ZooKeeper node %.300r, because not every user that can write nodes may "
+            "register its service",
+            path if node else directory,
+        )
+        if node is None:
+            return [Delete(directory)]
+        return [Delete(path, node.stat.version), *_operations(path, None, data)]
 
     def _retry(self, paths: list[str]) -> None:
         self._dirty_paths.update(paths)

@@ -16,6 +16,7 @@ from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.frontends.zookeeper.bridge_nodes import (
     BATCH_BYTES,
     BridgeContext,
+    is_imported,
     is_published,
     take,
 )
@@ -171,7 +172,7 @@ class Registrar:
         path = min(
             nodes, key=lambda p: (nodes[p].extra[_FIELD] != curator, not nodes[p].routable, p)
         )
-        if entry is not None and not (self.owns(entry) or _is_imported(entry)):
+        if entry is not None and not (self.owns(entry) or is_imported(entry)):
             self._log_once(path, f"{name} is registered through another API; use another ID")
             return None
         before = entry.instance if entry is not None else None
@@ -216,11 +217,3 @@ class Registrar:
             # A Dubbo URL can contain secrets.
             shown = path.partition("%3A%2F%2F")[0]
             _LOG.warning("cannot register ZooKeeper node %.300r as an instance: %s", shown, problem)
-
-
-def _is_imported(entry: CatalogEntry) -> bool:
-    """Returns whether `service import` copied the instance. The application's own registration
-    replaces such a copy."""
-    return (
-        not entry.lease and entry.instance is not None and "imported_from" in entry.instance.extra
-    )

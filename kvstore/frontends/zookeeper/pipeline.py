@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, Protocol
 
 from kvstore.errors import EtcdError
@@ -78,9 +77,14 @@ class Pipeline(ABC):
         """Whether a step, or the handshake, is in progress."""
         self._finish: Callable[[], None] | None = None
         """Sends the responses of a completed step, once earlier watch events have been sent."""
-        self._pipelined = False
-        """Whether the step has several writes."""
+        self._ordering = False
+        """Whether the step's responses may be older than the events that arrive during it."""
+        self._scanning = False
+        """Whether the step is reading a state that later changes do not affect."""
         self._held_events: deque[tuple[int, bytes]] = deque()
+        self._held_bytes = 0
+        self._held_responses: deque[tuple[float, Callable[[], None]]] = deque()
+        """The zxid of each unsent response of the step, and the function that sends it."""
         self._processing = False
         self._reading_paused = False
         self._writing_paused = False
@@ -123,6 +127,8 @@ class Pipeline(ABC):
                 elif self._busy or self._writing_paused or not self._queue:
                     break
                 else:
+                    # The client's pings may be behind its backlog, in the queue or in the socket.
+                    self.active = True
                     self._step()
         except Exception:
             self._crashed()
@@ -156,6 +162,7 @@ class Pipeline(ABC):
         """Discards the queued requests. Idempotent."""
         self.closed = True
         self._queue.clear()
+        self._held_events.clear()
         if self._task is not None:
             self._task.cancel()
 
@@ -170,19 +177,26 @@ class Pipeline(ABC):
             self.client.close()
 
     def deliver(self, zxid: int, frame: bytes) -> None:
-        """Sends the event of a change, after the responses to this session's earlier writes."""
-        if not self._pipelined:
+        """Sends the event of a change, after the responses from earlier states."""
+        if not self._ordering:
             self.notify(frame)
             return
         if not self._held_events:
-            # If the writes are in the same commit as the change, they complete before this.
+            # A write that precedes the change is in the same commit, so it completes before this.
             asyncio.get_running_loop().call_soon(self._release_events)
         self._held_events.append((zxid, frame))
+        self._held_bytes += len(frame)
+        if self._scanning and self._held_bytes > MAX_UNREAD_EVENT_BYTES:
+            self.close("too many watch events wait for a long read", logging.WARNING)
 
-    def _release_events(self, up_to: float = math.inf) -> None:
-        held = self._held_events
-        while held and held[0][0] <= up_to:
-            self.notify(held.popleft()[1])
+    def _release_events(self) -> None:
+        responses = self._held_responses
+        while self._held_events and not self._scanning:
+            zxid, frame = self._held_events.popleft()
+            self._held_bytes -= len(frame)
+            while responses and responses[0][0] < zxid:
+                responses.popleft()[1]()
+            self.notify(frame)
 
     def notify(self, frame: bytes) -> None:
         """Sends a watch event immediately."""
@@ -215,6 +229,27 @@ class Pipeline(ABC):
         """Ends the current step. `finish` sends its responses."""
         self._finish = finish
         self.process()
+
+    def _complete_in_order(
+        self,
+        responses: Iterable[tuple[float, Callable[[], None]]],
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Ends a step that set `_ordering`. Each response follows the events up to its zxid, and
+        precedes the later ones."""
+
+        def finish() -> None:
+            self._ordering = False
+            self._release_events()
+            while self._held_responses:
+                self._held_responses.popleft()[1]()
+            then()
+
+        self._scanning = False
+        self._held_responses.extend(responses)
+        self._complete(finish)
+        # While the tree is behind, the step does not finish, but its events must not pile up.
+        self._release_events()
 
     def _spawn(self, step: Coroutine[Any, Any, None]) -> None:
         """Runs an infrequent step as a task."""

@@ -17,7 +17,7 @@ from kvstore.errors import EtcdError
 from kvstore.frontends.zookeeper import jute
 from kvstore.frontends.zookeeper.pipeline import Client
 from kvstore.frontends.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
-from kvstore.frontends.zookeeper.session import Session
+from kvstore.frontends.zookeeper.session import Session, WritePolicy
 from kvstore.frontends.zookeeper.tree import Tree
 from kvstore.frontends.zookeeper.watches import WatchTable
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
@@ -46,6 +46,7 @@ class ZooKeeperServer:
         self.max_timeout_ms = max_timeout_ms
         self.tree = Tree(node, prefix)
         self.reaper = Reaper(self.tree, scan_interval_s)
+        self.write_policy: WritePolicy | None = None
         self.watches: WatchTable[Session] = WatchTable()
         self.connections: dict[Session, None] = {}
         self.sessions: dict[int, Session] = {}

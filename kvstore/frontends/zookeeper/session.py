@@ -71,7 +71,7 @@ from kvstore.store.statemachine.znodes import (
     writes_payload,
 )
 
-__all__ = ("MAX_CREDENTIAL_BYTES", "MAX_IDENTITIES", "Session", "SessionHost")
+__all__ = ("MAX_CREDENTIAL_BYTES", "MAX_IDENTITIES", "Session", "SessionHost", "WritePolicy")
 
 
 MAX_STEP_REQUESTS: Final = 256
@@ -94,11 +94,20 @@ _REJECTIONS: Final = {
 """The store's errors that a client receives as a response. Any other closes the connection."""
 
 
+class WritePolicy(Protocol):
+    """Denies writes that ACLs would allow. The registry bridge's `Ownership` implements it."""
+
+    def forbids(self, user: str, operations: Sequence[Operation]) -> bool: ...
+
+    async def catch_up(self) -> None: ...
+
+
 class SessionHost(Protocol):
     """What the connections of one member share."""
 
     tree: Tree
     reaper: Reaper
+    write_policy: WritePolicy | None
     watches: WatchTable[Session]
     connections: dict[Session, None]
     sessions: dict[int, Session]
@@ -287,10 +296,12 @@ class Session(Pipeline):
         if not self.epoch and client.may_read and kind is not AddAuth:
             self._take_over(lambda: None)
         elif kind is Write or kind is Multi:
-            if client.may_write and self.epoch:
-                self._write()
-            else:
+            if not (client.may_write and self.epoch):
                 self._spawn(self._deny(self._node.users.state))
+            elif self._is_forbidden(request):
+                self._spawn(self._deny_write(request))
+            else:
+                self._write()
         elif kind is Ping:
             self._respond()
         elif kind is AddAuth:
@@ -316,6 +327,16 @@ class Session(Pipeline):
         """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
         outdated = await self._node.users.is_outdated(auth)
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
+
+    def _is_forbidden(self, request: Request) -> bool:
+        policy, principal = self._host.write_policy, self.client.principal
+        return bool(policy and principal and policy.forbids(principal.user, _operations(request)))
+
+    async def _deny_write(self, request: Request) -> None:
+        """Like `_deny`, for a write that the policy forbids."""
+        assert self._host.write_policy is not None
+        await self._host.write_policy.catch_up()
+        self._complete(lambda: self._respond(Code.NO_AUTH) if self._is_forbidden(request) else None)
 
     def _reject(self, opcode: int) -> None:
         if opcode == OpCode.RECONFIG:
@@ -345,7 +366,7 @@ class Session(Pipeline):
                 self.close(error.message)
                 return
             if not executed and not self.closed:
-                self._spawn(self._list_children(self._queue[0][1]))
+                self._spawn(self._scan(self._queue[0][1]))
                 return
             self._busy = False
             if self._queue:
@@ -381,38 +402,34 @@ class Session(Pipeline):
             else:
                 self._respond(0, body)
 
-    async def _scan(self, request: Request) -> None:
-        code, body = 0, b""
-        try:
-            body = await self._tree.scan(lambda view: SCANS[type(request)](self, view, request))
-        except ZnodeError as error:
-            code = error.code
-        self._complete(lambda: self._respond(code, body))
+    async def _scan(self, request: Any) -> None:
+        """Executes a read that yields to the event loop."""
+        scan = SCANS.get(type(request), list_children)
 
-    async def _list_children(self, request: GetChildren) -> None:
-        """Executes a long getChildren. A change in the meantime triggers its watch at once."""
+        def job(view: TreeView) -> Job[tuple[int, bytes, int]]:
+            try:
+                return 0, (yield from scan(self, view, request)), view.revision
+            except ZnodeError as error:
+                return error.code, b"", view.revision
 
-        def listing(view: TreeView) -> Job[tuple[int, bytes]]:
-            return view.revision, (yield from list_children(self, view, request))
+        def set_watch() -> None:
+            if type(request) is GetChildren and request.watch and not (code or self.closed):
+                self._watch_children(request.path, zxid)
 
-        def finish() -> None:
-            self._respond(0, body, zxid)
-            if request.watch and not self.closed:
-                with self._node.machine.view() as view:
-                    node = TreeView(view, self._tree.prefix).get(request.path)
-                if node is None or node.stat.czxid > zxid:
-                    self.notify(jute.event(EventType.DELETED, request.path))
-                elif node.stat.pzxid > zxid:
-                    self.notify(jute.event(EventType.CHILDREN_CHANGED, request.path))
-                else:
-                    self.watch(request.path, CHILDREN)
+        self._ordering = self._scanning = True
+        code, body, zxid = await self._tree.scan(job)
+        self._complete_in_order([(zxid, partial(self._respond, code, body, zxid))], set_watch)
 
-        try:
-            zxid, body = await self._tree.scan(listing)
-        except ZnodeError as error:
-            self._complete(partial(self._respond, error.code))
+    def _watch_children(self, path: str, zxid: int) -> None:
+        """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
+        with self._node.machine.view() as view:
+            node = TreeView(view, self._tree.prefix).get(path)
+        if node is None or node.stat.czxid > zxid:
+            self.notify(jute.event(EventType.DELETED, path))
+        elif node.stat.pzxid > zxid:
+            self.notify(jute.event(EventType.CHILDREN_CHANGED, path))
         else:
-            self._complete(finish)
+            self.watch(path, CHILDREN)
 
     def _write(self) -> None:
         node = self._node
@@ -424,6 +441,8 @@ class Session(Pipeline):
             if type(request) is not Write and type(request) is not Multi:
                 break
             if writes and (total_bytes > max_bytes or len(writes) == MAX_STEP_REQUESTS):
+                break
+            if writes and self._is_forbidden(request):
                 break
             own_cost = write_cost(_operations(request))
             if own_cost and not cost and self._is_full(own_cost):
@@ -448,22 +467,15 @@ class Session(Pipeline):
                 return
             # Writes without an outcome were not executed, and stay in the queue.
             self._audit(writes[: len(outcomes)], outcomes)
-
-            def finish() -> None:
-                for outcome in outcomes:
-                    if self._held_events:
-                        self._release_events(outcome.zxid or math.inf)
-                    self._respond_to_write(outcome)
-                self._pipelined = False
-                self._release_events()
-
-            self._complete(finish)
+            self._complete_in_order(
+                (each.zxid or math.inf, partial(self._respond_to_write, each)) for each in outcomes
+            )
 
         operations = [_operations(request) for request in writes]
         payload = writes_payload(
             self._tree.prefix, node.wall_ms(), self.id, self.identities, operations, self.epoch
         )
-        self._busy, self._pipelined = True, len(writes) > 1
+        self._busy = self._ordering = True
         node.write(CommandKind.ZNODES, payload, done, self.client.principal)
 
     def _audit(self, writes: Sequence[Request], outcomes: Sequence[Outcome]) -> None:

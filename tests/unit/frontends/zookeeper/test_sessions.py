@@ -6,7 +6,8 @@ import asyncio
 import struct
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import Mock
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -25,6 +26,7 @@ from kvstore.store.statemachine.znodes import (
     writes_payload,
 )
 from tests.support import zookeeper_frames as zk
+from tests.support.time_limits import within_s
 from tests.unit.frontends.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
 from tests.unit.store.node.nodes import forget_log, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -54,6 +56,66 @@ async def test_pipelined_requests_and_events_are_in_order(
         assert replies[5].buffer() == b"1"
         assert [each.zxid for each in replies] == sorted(each.zxid for each in replies)
         assert [len(call.args[4]) for call in entries.call_args_list] == [3, 1]
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replayed: bool
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        first, client, last = [await FakeClient(server).connect() for _ in range(3)]
+        await client.call(zk.add_persistent_watch("/", recursive=True))
+        if replayed:
+            monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
+            monkeypatch.setattr("kvstore.frontends.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        for number, flags in enumerate((0, -1), 2):
+            first.pipeline(zk.create(f"/before{number}"))
+            client.pipeline(zk.create("/own", flags=flags))
+            last.pipeline(zk.create(f"/after{number}"))
+            received = await client.receive(3 if flags else 4)
+            assert [each.xid if each.xid > 0 else event_of(each)[1] for each in received] == [
+                f"/before{number}",
+                *([] if flags else ["/own"]),
+                number,
+                f"/after{number}",
+            ]
+
+
+@on_leaping_loop
+async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        node = server.tree.node
+        client = await FakeClient(server).connect(4000)
+        await client.call(zk.create("/lock", b"", zk.EPHEMERAL))
+        write = node.write
+
+        def slow_write(*arguments: Any) -> None:
+            asyncio.get_running_loop().call_later(0.5, write, *arguments)
+
+        began = node.clock()
+        with patch.object(node, "write", slow_write):
+            client.pipeline(*[zk.set_data("/lock", b""), zk.get_data("/lock")] * 20)
+            assert not any(each.error for each in await client.receive(40))
+        done = node.clock()
+        assert done - began > 9
+
+        async def is_released() -> bool:
+            return await server.tree.read(lambda view: view.get("/lock")) is None
+
+        await until(is_released, 30)
+        assert 3.5 < node.clock() - done < within_s(7)
+
+
+@on_leaping_loop
+async def test_a_backlog_does_not_keep_a_client_that_stops_reading_alive(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect(4000)
+        client.session.pause_writing()
+        client.pipeline(*[zk.PING] * pipeline.MAX_QUEUED_REQUESTS)
+        await until(lambda: not server.tree.node.machine.leases, 30)
+        assert client.closed
 
 
 @on_leaping_loop
@@ -135,6 +197,21 @@ async def test_containers_and_ttl_nodes_are_reaped(tmp_path: Path) -> None:
         assert await tree.read(lambda view: view.get("/new"))
 
 
+@on_leaping_loop
+async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree = server.tree
+        owner, successor = [await FakeClient(server).connect(40_000) for _ in range(2)]
+        await owner.call(zk.create("/leader", b"", zk.EPHEMERAL))
+        await successor.call(zk.get_data("/leader", watch=True))
+        await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
+        with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
+            await until(lambda: endless_cleanup.called, 30)
+            revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
+            await tree.node.submit(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+            assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
+
+
 @pytest.mark.patches
 @on_leaping_loop
 async def test_events_of_a_large_commit_precede_its_response(
@@ -168,15 +245,17 @@ async def test_a_long_listing_yields_and_loses_no_event(
 
         client = await FakeClient(server).connect()
         zxid = (await tree.write([Create("/a"), *[Create("/a/", flags=2)] * 5])).zxid
-        with monkeypatch.context() as patch:
-            patch.setattr(tree, "scan", slow_scan)
+        await client.call(zk.add_persistent_watch("/a/late"))
+        with monkeypatch.context() as context:
+            context.setattr(tree, "scan", slow_scan)
             listing = await client.call(zk.get_children("/a", watch=True))
         assert (listing.zxid, len(listing.texts()), listing.stat().pzxid) == (zxid, 5, zxid)
         if not changed:
             assert not client.frames
             await tree.write([Create("/a/late")])
-        assert event_of((await client.receive(1))[0]) == (zk.CHILDREN_CHANGED, "/a")
-        assert server.watches.count == 0
+        events = [event_of(each) for each in await client.receive(2)]
+        assert events == [(zk.CREATED, "/a/late"), (zk.CHILDREN_CHANGED, "/a")]
+        assert server.watches.count == 1
 
 
 @pytest.mark.patches
