@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Final
 
 from kvstore.errors import EtcdError
@@ -22,7 +22,7 @@ from kvstore.frontends.zookeeper.tree import Tree
 from kvstore.frontends.zookeeper.watches import WatchTable
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine.znodes import NodeEvent, Perm, TreeView, permits
+from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
 
 __all__ = ("ZooKeeperServer",)
 
@@ -114,19 +114,16 @@ class ZooKeeperServer:
             return
         with self._node.machine.view() as view:
             tree = TreeView(view, self.tree.prefix)
-            # A multi can have thousands of events for one node.
-            acl_of = cache(tree.event_acl)
-
-            @cache
-            def grants(event: NodeEvent, session: Session) -> bool:
-                return permits(acl_of(event), Perm.READ, session.identities)
-
+            # A multi can have thousands of events with one long ACL.
+            readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}
             for event, watchers in triggered:
                 frame = jute.event(event.type, event.path, event.zxid)
-                is_open = permits(acl_of(event), Perm.READ, ())
+                acl = tree.event_acl(event)
+                permitted = readers.setdefault(acl, {})
                 for session in watchers:
-                    permitted = is_open or grants(event, session)
-                    if permitted and session.client.may_read:
+                    if session not in permitted:
+                        permitted[session] = permits(acl, Perm.READ, session.identities)
+                    if permitted[session] and session.client.may_read:
                         session.deliver(event.zxid, frame)
 
     def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:

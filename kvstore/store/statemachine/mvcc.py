@@ -20,6 +20,7 @@ from kvstore.store.statemachine.tables import (
     floor_of,
     ordered_key,
     read_version,
+    revision_key,
     stamp_of,
 )
 from kvstore.store.storage.errors import StoreCorruptError
@@ -64,10 +65,12 @@ def newest(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | N
     return version if version is not None and version.version else None
 
 
-def last_put(txn: ReadTxn, key: bytes, revision: int) -> Version | None:
-    """Returns the latest retained version of `key` at `revision` that is not a tombstone."""
+def last_put(txn: ReadTxn, key: bytes, revision: int, sub: int | None = None) -> Version | None:
+    """Returns the latest retained version of `key` that is not a tombstone, at the end of
+    `revision` or at its position `sub`."""
     ordered = ordered_key(key)
-    records = txn.scan(KEYS, ordered + floor_of(revision), ordered + AFTER_ALL_STAMPS)
+    floor = floor_of(revision) if sub is None else stamp_of(revision_key(revision, sub))
+    records = txn.scan(KEYS, ordered + floor, ordered + AFTER_ALL_STAMPS)
     for record_key, record in records:
         if record:
             return read_version(record_key, record)

@@ -51,7 +51,7 @@ from kvstore.store.statemachine.mvcc import last_put, newest, stored
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache, RangeReader, RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, Change
-from kvstore.store.statemachine.tables import REVISIONS, revision_key
+from kvstore.store.statemachine.tables import REVISIONS, Version, revision_key
 from kvstore.store.statemachine.txn import read_txn
 from kvstore.store.statemachine.wire import tombstone_event
 from kvstore.store.storage.store import ReadTxn
@@ -176,8 +176,16 @@ class StateView:
 
     def last_put(self, key: bytes, revision: int) -> bytes | None:
         """Like `previous`, but skips deletions."""
-        version = last_put(self._txn, key, revision)
+        version = self.last_version(key, revision, None)
         return stored(self._txn, version) if version is not None else None
+
+    def last_version(self, key: bytes, revision: int, sub: int | None) -> Version | None:
+        """Finds the last put of `key` up to position `sub` of `revision`, without reading it."""
+        return last_put(self._txn, key, revision, sub)
+
+    def stored(self, version: Version) -> bytes:
+        """Returns the encoded KeyValue of a `last_version`."""
+        return stored(self._txn, version)
 
     def list_level(
         self, span: tuple[bytes, bytes | None], prefix_length: int, delimiter: bytes, limit: int

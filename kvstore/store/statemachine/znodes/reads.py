@@ -59,16 +59,18 @@ def node_events(prefix: bytes, change: Change) -> list[NodeEvent]:
     if path is None:
         return []
     zxid = change.revision
+    events = [NodeEvent(EventType.DATA_CHANGED, path, zxid)]
     if path not in BUILT_IN and (change.created or change.kind == DELETE):
         kind = EventType.CREATED if change.created else EventType.DELETED
-        return [
+        events = [
             NodeEvent(kind, path, zxid),
             NodeEvent(EventType.CHILDREN_CHANGED, parent_of(path), zxid),
         ]
-    node = read_node(path, change.kv) if change.kind == PUT else None
-    if node is not None and node.mzxid != zxid:
+    elif change.kind == PUT and (node := read_node(path, change.kv)) and node.mzxid != zxid:
         return []  # Only the ACL has changed.
-    return [NodeEvent(EventType.DATA_CHANGED, path, zxid)]
+    for event in events:
+        event.sub = change.sub
+    return events
 
 
 def changed_session(prefix: bytes, change: Change) -> int:
@@ -92,6 +94,7 @@ class TreeView:
     def __init__(self, view: StateView, prefix: bytes) -> None:
         self._view = view
         self._keys = Keys(prefix)
+        self._acls: dict[tuple[str, bytes], tuple[Acl, ...]] = {}
 
     @property
     def revision(self) -> int:
@@ -149,19 +152,19 @@ class TreeView:
     def event_acl(self, event: NodeEvent) -> tuple[Acl, ...]:
         """Returns the ACL that must grant READ to the recipient of an event.
 
-        If the event is compacted, that is the current ACL, or an open one if the node is gone.
+        If the event is compacted, that is the node's last ACL, or an open one if none is retained.
         """
         view, path, zxid = self._view, event.path, event.zxid
         key = self._keys.node(path)
-        deleted = event.type == EventType.DELETED
-        for revision in (zxid - 1, zxid) if deleted else (zxid, zxid - 1):
-            if (stored := view.previous(key, revision)) is not None:
-                break
-        if stored is None and path not in BUILT_IN and zxid > view.compact_revision:
-            # One multi has created and deleted the node.
-            stored = view.last_put(key, zxid)
-        node = read_node(path, stored or self._stored(key))
-        return OPEN_ACL if node is None else node.acl
+        version = view.last_version(key, zxid, event.sub)
+        if version is None and zxid <= view.compact_revision:
+            version = view.last_version(key, view.revision, None)
+        # A multi can have thousands of events for one large parent.
+        at = version.at if version else b""
+        if (path, at) not in self._acls:
+            node = read_node(path, view.stored(version) if version else None)
+            self._acls[path, at] = OPEN_ACL if node is None else node.acl
+        return self._acls[path, at]
 
     def children(self, path: str) -> Job[list[str]]:
         """Returns the sorted names of a node's children."""

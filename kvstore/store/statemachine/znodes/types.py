@@ -259,9 +259,14 @@ class EventType(IntEnum):
     CHILDREN_CHANGED = 4
 
 
-class NodeEvent(NamedTuple):
-    """A change to a node."""
-
+class _EventFields(NamedTuple):
     type: EventType
     path: str
     zxid: int
+
+
+class NodeEvent(_EventFields):
+    """A change to a node."""
+
+    sub: int | None = None
+    """Its position in the revision, which matters if a multi creates a node again."""

@@ -245,6 +245,10 @@ def test_event_has_the_acl_of_its_time() -> None:
     bench.write(Create("/a"), Create("/b"))
     with bench.tree() as tree:
         assert [tree.event_acl(event) for event in events] == [READ_ACL, OPEN_ACL] * 3
+    bench.write(SetData("/a", b""), Delete("/a"), Create("/a", acl=READ_ACL), Delete("/a"))
+    with bench.tree() as tree:
+        acls = [tree.event_acl(event) for event in bench.events() if event.path == "/a"]
+    assert acls == [OPEN_ACL, OPEN_ACL, READ_ACL, READ_ACL]
 
 
 def test_permissions_must_cover_the_whole_prefix() -> None:
