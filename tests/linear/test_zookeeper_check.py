@@ -6,14 +6,18 @@ from typing import Any
 
 from tests.linear.result import Verdict
 from tests.linear.zookeeper_check import (
+    ChangeWatches,
+    Event,
     Exchange,
     Notification,
+    PersistentWatch,
     Read,
     SessionHistory,
+    Transaction,
     check_linearizable,
     check_sessions,
 )
-from tests.linear.zookeeper_model import Create, SetData, Tree
+from tests.linear.zookeeper_model import Check, Create, Delete, SetData, Tree
 from tests.support import zookeeper_frames as zk
 
 OWNER = 7
@@ -23,6 +27,10 @@ TREE = Tree()
 for _zxid, _write in enumerate((Create("/a"), FIRST, SECOND, QUEUED, QUEUED), 1):
     TREE.write(_zxid, OWNER, [_write])
 TREE.delete_ephemerals(6, OWNER)
+SECRET = Create("/tree/secret", acl=((zk.ALL, "digest", "ann:hash"),))
+MULTI = Transaction((Create("/tree/b"), SECRET, Delete("/tree/b")))
+TREE.write(7, OWNER, [Create("/tree")])
+TREE.write(8, OWNER, MULTI.writes)
 
 
 def stat(zxid: int) -> zk.Stat:
@@ -39,9 +47,9 @@ def read(zxid: int, *, watch: bool = False, at: int = 0) -> Exchange:
     return answered(Read("/a", watch=watch), zxid, (TREE.at(zxid)["/a"].data, stat(zxid)), at)
 
 
-def session(*seen: Exchange | Notification) -> SessionHistory:
+def session(*seen: Exchange | Notification | Event) -> SessionHistory:
     sent = [each for each in seen if isinstance(each, Exchange)]
-    received = [e for e in seen if isinstance(e, Notification) or e.received is not None]
+    received = [e for e in seen if not isinstance(e, Exchange) or e.received is not None]
     return SessionHistory(OWNER, sent, received)
 
 
@@ -112,3 +120,43 @@ def test_an_early_expiry() -> None:
     assert violated(session(read(1, at=50)), ended=149) == {"Z7"}
     assert not violated(session(read(1, at=50)), ended=150)
     assert not violated(session(read(1, at=50), Exchange("close", 1, 2, 60)), ended=70)
+
+
+def test_an_event_before_the_reply_from_an_earlier_state() -> None:
+    reply, event = answered(FIRST, 2, stat(2)), Event(zk.DATA_CHANGED, "/a", 3)
+    assert not violated(session(reply, event))
+    assert violated(session(event, reply)) == {"Z4"}
+
+
+def test_a_multi_with_wrong_results_or_effects() -> None:
+    def multi(request: Transaction, zxid: int, *codes: int) -> set[str]:
+        return violated(session(answered(request, zxid, [(code, None) for code in codes])))
+
+    assert not multi(MULTI, 8, 0, 0, 0)
+    assert multi(Transaction(MULTI.writes[:2]), 8, 0, 0) == {"Z8"}
+    failing = Transaction((Create("/tree/c"), Check("/tree/c", 1), Delete("/tree/c")))
+    assert not multi(failing, 8, 0, zk.BAD_VERSION, zk.RUNTIME_INCONSISTENCY)
+    assert multi(failing, 8, 0, 0, zk.BAD_VERSION) == {"Z8"}
+
+
+def test_an_acl_that_is_ignored_or_denies_its_user() -> None:
+    for request in (Read(SECRET.path), Transaction((SetData(SECRET.path, b""),), multi=False)):
+        exchange = answered(request, 8)
+        exchange.error = zk.NO_AUTH
+        history = session(exchange)
+        assert not violated(history)
+        history.identities = [("digest", "ann:hash")]
+        assert violated(history) == {"Z9"}
+    assert violated(session(answered(Read(SECRET.path), 8, (b"", stat(1))))) == {"Z9"}
+
+
+def test_missing_surplus_or_unreadable_events_of_a_recursive_watch() -> None:
+    def watched(*events: Event) -> set[str]:
+        add = ChangeWatches((PersistentWatch("/tree", recursive=True),), "add")
+        return violated(session(answered(add, 7), *events, answered("sync", 8)))
+
+    created, deleted = (Event(kind, "/tree/b", 8) for kind in (zk.CREATED, zk.DELETED))
+    assert not watched(created, deleted)
+    assert watched(created) == watched(deleted, created) == {"Z10"}
+    assert watched(created, Event(zk.CREATED, SECRET.path, 8), deleted) == {"Z10"}
+    assert watched(created, deleted, Event(zk.CHILDREN_CHANGED, "/tree", 8)) == {"Z10"}

@@ -6,11 +6,19 @@ applied the committed log.
 - Z1: versioned writes, and reads that follow `sync`, are linearizable.
 - Z2: a session's requests are answered and executed in order, without gaps on one connection.
 - Z3: a session never sees an older state, even on another member.
-- Z4: a watch event arrives once, and before any reply from a state that includes the change.
+- Z4: a watch event arrives once, and before any reply from a state that includes the change, but
+  after those from earlier states.
 - Z5: sequence numbers are unique.
 - Z6: every result is a state of the reference tree. This covers each parent's counters, and the
   deletion of a session's ephemeral nodes in one step.
 - Z7: a session ends only at its client's request, or after its timeout.
+- Z8: a multi takes effect as a whole or not at all, with the reference tree's result for each
+  operation.
+- Z9: a read or write fails with NoAuth exactly if an ACL denies it.
+- Z10: a connection receives exactly the events that its persistent, recursive and one-shot watches
+  match and that it may read, in order.
+
+Z8 to Z10 cover `SUBTREE`, whose nodes come and go and have ACLs.
 """
 
 from __future__ import annotations
@@ -18,6 +26,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, NamedTuple
 
 from tests.linear import wgl
@@ -26,15 +35,22 @@ from tests.linear.result import Verdict
 from tests.linear.zookeeper_model import (
     Create,
     Delete,
+    Identities,
     Node,
     SetData,
     SyncedRead,
     Tree,
     VersionedNodeModel,
+    Write,
+    attempt,
+    permits,
 )
 from tests.support import zookeeper_frames as zk
 
+SUBTREE = "/tree"
 _STATES_MAX = 50_000
+_REJECTED = (zk.SESSION_EXPIRED, -118, -125)
+"""The errors that do not depend on the tree: also SessionMoved and QuotaExceeded."""
 
 Finding = tuple[str, str]
 """The number of the violated guarantee, and the details."""
@@ -53,11 +69,41 @@ class Notification(NamedTuple):
     children: bool
 
 
+class Event(NamedTuple):
+    """A watch event as it was received. Outside `SUBTREE`, it is also a `Notification`."""
+
+    kind: int
+    path: str
+    zxid: int
+
+
+class Transaction(NamedTuple):
+    """A write in `SUBTREE`. The result of a multi is that of `Reply.results`."""
+
+    writes: tuple[Write, ...]
+    multi: bool = True
+
+
+class PersistentWatch(NamedTuple):
+    path: str
+    recursive: bool
+
+
+class ChangeWatches(NamedTuple):
+    """`addWatch`, `removeWatches`, or the `setWatches2` that restores watches."""
+
+    watches: tuple[PersistentWatch, ...]
+    action: str
+
+
+Request = Create | Delete | SetData | Read | Transaction | ChangeWatches | str
+
+
 @dataclass
 class Exchange:
     """A request and its reply, if any. Requests that need no check of their own are strings."""
 
-    request: Create | Delete | SetData | Read | str
+    request: Request
     connection: int
     xid: int
     sent: int
@@ -74,9 +120,10 @@ class Exchange:
 class SessionHistory:
     id: int
     sent: list[Exchange] = field(default_factory=list)
-    received: list[Exchange | Notification] = field(default_factory=list)
+    received: list[Exchange | Notification | Event] = field(default_factory=list)
     expired: int | None = None
     """The time at which a reconnect was rejected because the session had ended."""
+    identities: Identities = ()
 
 
 def check_sessions(
@@ -90,7 +137,10 @@ def check_sessions(
         for number, message in (
             *_check_replies(session, tree),
             *_check_write_order(session, applied),
+            *_check_transactions(session, tree),
             *_check_watches(session, tree),
+            *_check_event_order(session),
+            *_check_subtree_events(session, tree),
             *_check_end(session, ended.get(session.id)),
         ):
             yield number, f"session {session.id:x}: {message}"
@@ -150,6 +200,10 @@ def _check_replies(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
             continue
         if each.zxid < seen:
             yield "Z3", f"{each} follows zxid {seen}"
+        elif isinstance(request, Read) and _is_denied(session, each, tree) != (
+            each.error == zk.NO_AUTH
+        ):
+            yield "Z9", f"{each} as {session.identities}: {tree.at(each.zxid).get(request.path)}"
         elif isinstance(request, Read) and each.error in (0, zk.NO_NODE):
             if not any(_matches(each, s.get(request.path)) for s in tree.between(seen, each.zxid)):
                 stale = any(_matches(each, s.get(request.path)) for s in tree.between(0, seen))
@@ -163,8 +217,37 @@ def _check_replies(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
         seen = max(seen, each.zxid)
 
 
+def _is_denied(session: SessionHistory, read: Exchange, tree: Tree) -> bool:
+    assert isinstance(read.request, Read)
+    node = tree.at(read.zxid).get(read.request.path)
+    return node is not None and not permits(node.acl, zk.READ, session.identities)
+
+
+def _check_transactions(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
+    """Repeats each write on the state before it, with the identities that its client knows."""
+    for each in _replies(session):
+        if not isinstance(request := each.request, Transaction) or each.error in _REJECTED:
+            continue
+        count = len(request.writes)
+        codes = [code for code, _ in each.result] if each.result else [each.error] * count
+        before = tree.at(each.zxid if any(codes) else each.zxid - 1)
+        outcome = attempt(before, each.zxid, session.id, request.writes, session.identities)
+        expected = [0] * len(outcome.results)
+        if outcome.error:
+            expected += [outcome.error, *[zk.RUNTIME_INCONSISTENCY] * (count - len(expected) - 1)]
+        if codes != expected:
+            number = "Z9" if zk.NO_AUTH in (*codes, *expected) else "Z8"
+            yield number, f"{each} as {session.identities}; expected {expected}"
+        elif outcome.nodes != tree.at(each.zxid):
+            yield "Z8", f"{each} is not the difference that its zxid made in the reference tree"
+        elif each.result and not outcome.error:
+            for (_, value), node in zip(each.result, outcome.results, strict=True):
+                if isinstance(value, zk.Stat) and not (node and _same_stat(value, node)):
+                    yield "Z8", f"{each}; expected {node}"
+
+
 def _same_stat(stat: zk.Stat, node: Node) -> bool:
-    names = ("czxid", "mzxid", "pzxid", "owner", "version", "cversion")
+    names = ("czxid", "mzxid", "pzxid", "owner", "version", "cversion", "aversion")
     same = all(getattr(stat, name) == getattr(node, name) for name in names)
     return same and (stat.children, stat.data_length) == (len(node.children), len(node.data))
 
@@ -214,6 +297,8 @@ def _check_watches(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
 
     watches: dict[Notification, int] = {}
     for each in session.received:
+        if isinstance(each, Event):
+            continue
         if isinstance(each, Notification):
             since = watches.pop(each, None)
             if since is None or since == last_change(each, tree.zxids[-1]):
@@ -224,11 +309,72 @@ def _check_watches(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
         for watch, since in watches.items():
             if last_change(watch, each.zxid) != since:
                 yield "Z4", f"{each} arrived before {watch} for the change after zxid {since}"
-        if isinstance(each.request, Read) and each.request.watch and not each.error:
+        if _sets_watch(each) and not each.request.path.startswith(SUBTREE):
             stat, children = each.result[1], each.request.children
             watches[Notification(each.request.path, children)] = (
                 stat.pzxid if children else stat.mzxid
             )
+
+
+def _sets_watch(each: Exchange) -> bool:
+    return isinstance(each.request, Read) and each.request.watch and not each.error
+
+
+def _shows_state(each: Exchange) -> bool:
+    """Returns whether a reply's zxid is that of a state, and has a place among the events."""
+    return each.zxid > 0 and each.request not in ("ping", "close")
+
+
+def _check_event_order(session: SessionHistory) -> Iterator[Finding]:
+    latest = 0
+    for each in session.received:
+        if isinstance(each, Event):
+            latest = max(latest, each.zxid)
+        elif isinstance(each, Exchange) and _shows_state(each) and each.zxid < latest:
+            yield "Z4", f"{each} arrived after an event of zxid {latest}"
+
+
+def _check_subtree_events(session: SessionHistory, tree: Tree) -> Iterator[Finding]:
+    """Between two replies, the events must be those of the zxids in between."""
+    persistent: set[PersistentWatch] = set()
+    once: set[Notification] = set()
+    events: list[Event] = []
+    seen = 0
+
+    def expected(last: int) -> Iterator[Event]:
+        for zxid, (kind, path, acl) in tree.changes(seen, last):
+            of_children = kind == zk.CHILDREN_CHANGED
+            fired = once & {
+                Notification(path, of_children),
+                Notification(path, of_children or kind == zk.DELETED),
+            }
+            once.difference_update(fired)
+            matches = any(
+                f"{path}/".startswith(f"{root}/") and not of_children if recursive else path == root
+                for root, recursive in persistent
+            )
+            if (fired or matches) and permits(acl, zk.READ, session.identities):
+                yield Event(kind, path, zxid)
+
+    for each in (*session.received, Exchange("connect", 0, 0, 0)):
+        if isinstance(each, Event) and each.path.startswith(SUBTREE):
+            events.append(each)
+        if not isinstance(each, Exchange):
+            continue
+        if each.request == "connect":
+            # The previous connection may have ended before some of its events.
+            if events != (due := list(islice(expected(tree.zxids[-1]), len(events)))):
+                yield "Z10", f"received {events} after zxid {seen}; expected {due}"
+            persistent, once, events = set(), set(), []
+        elif _shows_state(each):
+            if events != (due := list(expected(each.zxid))):
+                yield "Z10", f"received {events} from zxid {seen} until {each}; expected {due}"
+            events, seen, request = [], each.zxid, each.request
+            if isinstance(request, ChangeWatches) and not each.error:
+                persistent -= set(request.watches)
+                persistent |= set(() if request.action == "remove" else request.watches)
+            elif _sets_watch(each) and request.path.startswith(SUBTREE):
+                once.add(Notification(request.path, request.children))
 
 
 def _check_end(session: SessionHistory, ended: int | None) -> Iterator[Finding]:

@@ -25,7 +25,7 @@ from tests.sim.params import (
 from tests.sim.pool import Job, run_jobs
 from tests.sim.run import SeedOutcome
 from tests.sim.users import STEPS
-from tests.sim.zookeeper_clients import COVERAGE
+from tests.sim.zookeeper_clients import COVERAGE, SUBTREE_COVERAGE
 
 __all__ = ("Campaign", "campaign")
 
@@ -40,6 +40,7 @@ _MIN_SUCCESSFUL_OPERATIONS: Final = {
     "growth": 8,
     "learners": 8,
     "zookeeper": 8,
+    "znodes": 8,
 }
 """Minimum number of successful operations per profile. A seed with fewer is void."""
 _DISK_KINDS: Final = (
@@ -112,6 +113,7 @@ _EXPECTED: Final = {
     "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),
     "learners": ("relaying learner throttled",),
     "zookeeper": tuple(f"zookeeper: {what}" for what in COVERAGE),
+    "znodes": tuple(f"zookeeper: {what}" for what in (*COVERAGE, *SUBTREE_COVERAGE)),
 }
 
 

@@ -144,10 +144,11 @@ def _registry_operations(history: Sequence[Operation], log: Log) -> list[Operati
         earliest = max(earliest, called.get(revision, 0))
         if all(event.kv.key.startswith(_REGISTRY) for event in events):
             # Pin the transaction to this revision. Otherwise, deleting a missing key could match
-            # anywhere.
+            # anywhere. A ZooKeeper multi can change a key several times.
+            first = {event.kv.key: event for event in reversed(events)}
             compares = tuple(
                 Compare(event.kv.key, "mod", "=", event.prev.mod if event.prev else 0)
-                for event in events
+                for event in first.values()
             )
             ops = tuple(
                 Put(event.kv.key, event.kv.value) if event.kind == "put" else Delete(event.kv.key)

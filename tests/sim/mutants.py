@@ -18,6 +18,7 @@ from kvstore.base.listeners import ReservedFiles
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.frontends.zookeeper import session as zookeeper
+from kvstore.frontends.zookeeper import watches as zookeeper_watches
 from kvstore.registry.catalog import CatalogEntry as InstanceEntry
 from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.feeds import Feed
@@ -38,6 +39,9 @@ from kvstore.store.statemachine.leases import expire
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
 from kvstore.store.statemachine.write_txn import PendingState
+from kvstore.store.statemachine.znodes import NodeEvent, OpResult, TreeView
+from kvstore.store.statemachine.znodes import commands as znode_commands
+from kvstore.store.statemachine.znodes import reads as znode_reads
 from kvstore.store.statemachine.znodes.transaction import TreeTransaction
 from kvstore.store.storage import wal, wal_scan
 from kvstore.store.storage.errors import DiskError
@@ -525,3 +529,48 @@ def _stalls_add_up() -> Patches:
         patch.object(StallHistory, "_record", stalled),
         patch.object(StallHistory, "longest_since", total),
     ]
+
+
+@_mutant("M50", "a multi that fails keeps the effects of its earlier operations", "znodes")
+def _multi_is_not_atomic() -> Patches:
+    execute = znode_commands._execute
+
+    def partly(transaction: TreeTransaction, operations: Sequence[Any], full: bool) -> Any:
+        code, results = yield from execute(transaction, operations, full)
+        if code:
+            list(transaction.store())
+        return code, results
+
+    return [patch.object(znode_commands, "_execute", partly)]
+
+
+@_mutant("M51", "a multi's response blames its first operation for any failure", "znodes")
+def _multi_blames_the_first() -> Patches:
+    encode = zookeeper.jute.multi_body
+
+    def body(opcodes: Sequence[int], results: Sequence[OpResult]) -> bytes:
+        return encode(opcodes, sorted(results, key=lambda result: result.code))
+
+    return [patch.object(zookeeper.jute, "multi_body", body)]
+
+
+@_mutant("M52", "ZooKeeper's reads ignore ACLs", "znodes")
+def _reads_ignore_acls() -> Patches:
+    return [patch.object(znode_reads, "require", lambda *_: None)]
+
+
+@_mutant("M53", "a watch event has the ACL that its node has at the end of the multi", "znodes")
+def _events_have_the_last_acl() -> Patches:
+    acl_of = TreeView.event_acl
+    return [patch.object(TreeView, "event_acl", lambda self, each: acl_of(self, NodeEvent(*each)))]
+
+
+@_mutant("M54", "a persistent watch fires only once", "znodes")
+def _persistent_watches_fire_once() -> Patches:
+    modes = zookeeper_watches._ONE_SHOT | zookeeper_watches.PERSISTENT
+    return [patch.object(zookeeper_watches, "_ONE_SHOT", modes)]
+
+
+@_mutant("M55", "watch events overtake the responses to earlier ZooKeeper writes", "znodes")
+def _early_watch_events() -> Patches:
+    return [patch.object(zookeeper.Session, "deliver", lambda self, _, frame: self.notify(frame))]

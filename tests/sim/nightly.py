@@ -45,7 +45,8 @@ _MIX = {
     "throttled": 1,
     "growth": 1,
     "learners": 1,
-    "zookeeper": 2,
+    "zookeeper": 1,
+    "znodes": 1,
 }
 """The number of seeds of each profile per round."""
 _FULL_RUN_SEEDS = {
@@ -59,6 +60,7 @@ _FULL_RUN_SEEDS = {
     "growth": 30,
     "learners": 30,
     "zookeeper": 60,
+    "znodes": 60,
 }
 """The seeds per profile that make a full run. Only then is a fault kind that never fired a
 failure."""

@@ -45,6 +45,7 @@ PROFILES: Final = {
     "growth": 4_000,
     "learners": 3_000,
     "zookeeper": 3_000,
+    "znodes": 3_000,
     "canary": 2_000,
 }
 """The length of the safety phase in ticks, by profile."""
@@ -248,6 +249,8 @@ class Params:
     # ZooKeeper clients. Without any, members do not run the ZooKeeper front end.
     zookeeper_clients: int = 0
     zookeeper_think_ns: int = 300 * MS
+    zookeeper_subtree: bool = False
+    """Whether they also use multi, ACLs and persistent watches."""
 
     @property
     def election_ms(self) -> int:
@@ -493,6 +496,15 @@ def _zookeeper(params: Params, rng: Prng) -> None:
         params.network = NetworkParams(delay_ns=params.network.delay_ns)
 
 
+def _znodes(params: Params, rng: Prng) -> None:
+    _zookeeper(params, rng)
+    params.zookeeper_subtree = True
+    if rng.chance(1, 3):
+        # Most commits then have too many changes to list, so their events are replayed.
+        params.bounds["kvstore.store.statemachine.write_txn.CHANGES_MAX"] = rng.pick((2, 6))
+        params.bounds["kvstore.frontends.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
+
+
 _VARIANTS: Final = {
     "users": _users,
     "edges": _edges,
@@ -502,6 +514,7 @@ _VARIANTS: Final = {
     "growth": _growth,
     "learners": _learners,
     "zookeeper": _zookeeper,
+    "znodes": _znodes,
 }
 """Profiles that modify the long seed of the same number."""
 

@@ -63,6 +63,7 @@ def _same(seeds: range, profile: str) -> None:
         ("edges", 1500),
         pytest.param("disasters", 2000, marks=pytest.mark.nightly),
         pytest.param("zookeeper", 2000, marks=pytest.mark.nightly),
+        pytest.param("znodes", 2000, marks=pytest.mark.nightly),
     ],
 )
 def test_trace_is_identical_in_a_new_process(profile: str, ticks: int) -> None:

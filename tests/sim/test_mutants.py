@@ -61,16 +61,37 @@ KNOWN: dict[str, int] = {
     "M41": 1,
     "M42": 3,
     "M43": 12,
-    "M44": 19,
+    "M44": 4,
     "M45": 1,
-    "M46": 1,
+    "M46": 2,
     "M47": 23,
     "M48": 12,
     "M49": 8,
+    "M50": 1,
+    "M51": 1,
+    "M52": 1,
+    "M53": 1,
+    "M54": 1,
+    "M55": 1,
 }
 """For each mutant, a seed of its profile that detects it, usually within a second."""
 
-QUICK = {"M2", "M7", "M8", "M11", "M14", "M19", "M20", "M27", "M29", "M35", "M39", "M41", "M49"}
+QUICK = {
+    "M2",
+    "M7",
+    "M8",
+    "M11",
+    "M14",
+    "M19",
+    "M20",
+    "M27",
+    "M29",
+    "M35",
+    "M39",
+    "M41",
+    "M49",
+    "M50",
+}
 """The sample of mutants that runs on every change. The others run nightly."""
 
 NEARBY = 30
@@ -98,7 +119,7 @@ def hunt(number: str, seeds_max: int) -> int | None:
 
 
 def test_every_mutant_has_a_known_seed() -> None:
-    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 50)}
+    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 56)}
 
 
 def test_every_mutant_can_be_injected() -> None:

@@ -24,6 +24,7 @@ from tests.sim.prng import Prng
 from tests.sim.run import run_seed
 from tests.sim.shrink import Case, shrink
 from tests.sim.world import MS, World
+from tests.sim.zookeeper_clients import SUBTREE_COVERAGE
 
 LONG = int(os.environ.get("KVSTORE_SIM_LONG", "200"))
 SHORT = int(os.environ.get("KVSTORE_SIM_SHORT", "1000"))
@@ -139,6 +140,18 @@ def test_zookeeper_sessions_keep_their_guarantees_through_crashes() -> None:
         assert outcome.faults[f"zookeeper: {what}"], what
 
 
+def test_multi_acls_and_persistent_watches_keep_their_guarantees_through_crashes() -> None:
+    def change(params: Params) -> None:
+        params.ticks, params.nodes, params.zookeeper_clients = 1_000, 3, 4
+        params.heartbeat_ms, params.rates = 100, {"kill": 2.0, "isolate leader": 1.0}
+
+    outcome = run_seed(1, "znodes", change=change)
+    assert outcome.ok, str(outcome)
+    assert outcome.faults["kill"]
+    for what in SUBTREE_COVERAGE:
+        assert outcome.faults[f"zookeeper: {what}"], what
+
+
 @pytest.mark.sim
 def test_gray_failures_lose_no_data() -> None:
     def change(params: Params) -> None:
@@ -245,5 +258,6 @@ def test_many_disasters() -> None:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
-def test_many_zookeeper_seeds() -> None:
-    _assert_full_coverage(campaign("zookeeper", range(1_000, 1_000 + ZOOKEEPER)))
+@pytest.mark.parametrize("profile", ["zookeeper", "znodes"])
+def test_many_zookeeper_seeds(profile: str) -> None:
+    _assert_full_coverage(campaign(profile, range(1_000, 1_000 + ZOOKEEPER)))

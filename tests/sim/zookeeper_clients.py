@@ -13,14 +13,21 @@ from typing import Any, Final
 
 from tests.linear.result import Verdict
 from tests.linear.zookeeper_check import (
+    SUBTREE,
+    ChangeWatches,
+    Event,
     Exchange,
     Notification,
+    PersistentWatch,
     Read,
+    Request,
     SessionHistory,
+    Transaction,
     check_linearizable,
     check_sessions,
 )
-from tests.linear.zookeeper_model import Create, Delete, SetData
+from tests.linear.zookeeper_model import Check, Create, Delete, SetAcl, SetData
+from tests.sim import zookeeper_subtree as subtree
 from tests.sim.clients import Clients, Script, Sleep, Wait, run_script
 from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
@@ -29,7 +36,7 @@ from tests.sim.world import MS
 from tests.sim.zookeeper_connection import Connection
 from tests.support import zookeeper_frames as zk
 
-__all__ = ("COVERAGE", "ZooKeeperClients")
+__all__ = ("COVERAGE", "SUBTREE_COVERAGE", "ZooKeeperClients")
 
 COVERAGE: Final = (
     *("reply", "version mismatch", "watch event", "watches restored", "session moved"),
@@ -37,12 +44,14 @@ COVERAGE: Final = (
     "member paused in a move",
 )
 """What a campaign must have observed at least once."""
+SUBTREE_COVERAGE: Final = (
+    *("multi applied", "multi rolled back", "denied by an ACL", "event in the subtree"),
+    "persistent watches restored",
+)
 
 _REGISTERS: Final = ("/a", "/b", "/c")
 _QUEUE: Final = "/queue"
 _FASTEST_CLOCK_PERCENT: Final = 110
-
-Request = Create | Delete | SetData | Read | str
 
 
 class ZooKeeperClients:
@@ -114,6 +123,12 @@ class _Session:
         self._watches: dict[Notification, None] = {}
         self._versions: dict[str, int] = {}
         self._queued: list[str] = []
+        self._uses_subtree = self._world.params.zookeeper_subtree
+        self._persistent: dict[PersistentWatch, None] = {}
+        self._credentials = [
+            each for each in subtree.CREDENTIALS if self._uses_subtree and rng.chance(1, 2)
+        ]
+        history.identities = [("ip", "127.0.0.1"), *map(subtree.identity_of, self._credentials)]
 
     def run(self) -> Script:
         rng, think_ns = self._rng, self._world.params.zookeeper_think_ns
@@ -169,6 +184,9 @@ class _Session:
         rng = self._rng
         path = rng.pick(_REGISTERS)
         data = f"{self._name}.{len(self._history.sent)}".encode()
+        if self._uses_subtree and rng.chance(4, 5):
+            yield subtree.draw(rng, data)
+            return
         kind = rng.weighted(
             [(4, "swap"), (2, "set"), (4, "get"), (2, "sync"), (3, "create"), (2, "delete"),
              (3, "list")]
@@ -204,11 +222,16 @@ class _Session:
         if not self._connected:
             yield Sleep(self._rng.between(10, 400) * MS)
             return
-        if self._watches:
+        for credentials in self._credentials:
+            self._send(f"auth {credentials}")
+        if self._persistent:
+            self._count("persistent watches restored")
+            self._send(ChangeWatches(tuple(self._persistent), "restore"))
+        elif self._watches:
             self._count("watches restored")
             self._send("setWatches")
         if not self._versions:
-            for path in (*_REGISTERS, _QUEUE):
+            for path in (*_REGISTERS, _QUEUE, *[SUBTREE] * self._uses_subtree):
                 self._send(Create(path))
 
     def _disconnect(self) -> None:
@@ -250,6 +273,8 @@ class _Session:
             return
         special: dict[Request, int] = {"ping": zk.PING_XID, "setWatches": zk.SET_WATCHES_XID}
         xid = special.get(request, len(self._history.sent) + 1)
+        if isinstance(request, str) and request.startswith("auth "):
+            xid = zk.AUTH_XID
         exchange = Exchange(request, self._connections, xid, self._world.now_ns)
         exchange.keeps_alive, self._last_sent_ns = self._keeps_alive_ns(), exchange.sent
         self._history.sent.append(exchange)
@@ -274,7 +299,9 @@ class _Session:
         # A suspended member cannot tell how much time has passed.
         return timeout_ns // 10 if punctual and "suspend" not in params.rates else 0
 
-    def _encode(self, request: Request) -> bytes:
+    def _encode(self, request: Request | SetAcl | Check) -> bytes:
+        data = [watch.path for watch in self._watches if not watch.children]
+        parents = [watch.path for watch in self._watches if watch.children]
         match request:
             case Create():
                 return zk.create(*request)
@@ -284,10 +311,23 @@ class _Session:
                 return zk.set_data(*request)
             case Read(path, children, watch):
                 return (zk.get_children if children else zk.get_data)(path, watch=watch)
+            case SetAcl():
+                return zk.set_acl(*request)
+            case Check():
+                return zk.check(*request)
+            case Transaction(writes, multi):
+                return zk.multi(map(self._encode, writes)) if multi else self._encode(writes[0])
+            case ChangeWatches(watches, "restore"):
+                exact = [path for path, recursive in watches if not recursive]
+                roots = [path for path, recursive in watches if recursive]
+                return zk.set_watches2(self._zxid, data, parents, exact, roots)
+            case ChangeWatches(((path, recursive),), action):
+                encode = zk.add_persistent_watch if action == "add" else zk.remove_persistent_watch
+                return encode(path, recursive=recursive)
             case "setWatches":
-                data = [watch.path for watch in self._watches if not watch.children]
-                parents = [watch.path for watch in self._watches if watch.children]
                 return zk.set_watches(self._zxid, data, parents)
+            case str() if request.startswith("auth "):
+                return zk.add_auth(request.removeprefix("auth "))
         return {"ping": zk.PING, "close": zk.CLOSE, "sync": zk.sync("/")}[request]
 
     def _received(self, frame: bytes) -> None:
@@ -300,8 +340,12 @@ class _Session:
             event = Notification(path, kind == zk.CHILDREN_CHANGED)
             self._world.log(f"{self._name} receives {event}")
             self._count("watch event")
-            self._watches.pop(event, None)
-            self._history.received.append(event)
+            self._history.received.append(Event(kind, path, reply.zxid))
+            if path.startswith(SUBTREE):
+                self._count("event in the subtree")
+            else:
+                self._watches.pop(event, None)
+                self._history.received.append(event)
         elif not self._pending:
             self._world.violate(ViolationError("Z2", f"{self._name}: surplus reply {reply.xid}"))
         else:
@@ -329,6 +373,8 @@ class _Session:
         exchange.zxid, exchange.error = reply.zxid, reply.error
         self._history.received.append(exchange)
         self._count("version mismatch" if reply.error == zk.BAD_VERSION else "reply")
+        if reply.error == zk.NO_AUTH:
+            self._count("denied by an ACL")
         if reply.xid != exchange.xid:
             self._disconnect()
             return
@@ -348,6 +394,20 @@ class _Session:
             self._versions[request.path] = stat.version
             self._on_write(request.path)
             return stat
+        if isinstance(request, Transaction) and request.multi:
+            results = reply.results()
+            # The operations before the one that failed have the code 0.
+            if results[0][0] == 0:
+                self._count("multi rolled back" if results[-1][0] else "multi applied")
+            return results
+        if isinstance(request, ChangeWatches):
+            if request.action == "remove":
+                self._persistent.pop(request.watches[0], None)
+            else:
+                self._persistent.update(dict.fromkeys(request.watches))
+        if isinstance(request, Read) and request.path.startswith(SUBTREE):
+            # Its one-shot watches are not restored, so that all its events have a zxid.
+            return sorted(reply.texts()) if request.children else reply.buffer(), reply.stat()
         if isinstance(request, Read):
             if request.watch:
                 self._watches[Notification(request.path, request.children)] = None

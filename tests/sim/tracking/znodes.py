@@ -6,7 +6,8 @@ from collections.abc import Iterable
 
 from kvstore.store.statemachine import znodes
 from kvstore.store.statemachine.znodes import payloads
-from tests.linear.zookeeper_model import Create, Delete, SetData, Tree
+from tests.linear.zookeeper_model import Check, Create, Delete, SetAcl, SetData, Tree, Write
+from tests.support.zookeeper_frames import EPHEMERAL
 
 __all__ = ("ZnodeHistory",)
 
@@ -54,16 +55,22 @@ class ZnodeHistory:
             return int(was_owner or epoch is not None)
         used = 0
         for operations in request.writes if epoch is not None else ():
-            used += self.tree.write(zxid + used, session, map(_write, operations))
-            if any(node.owner == session for node in self.tree.states[-1].values()):
-                self._owners.add(session)
+            writes = [_write(each) for each in operations]
+            if self.tree.write(zxid + used, session, writes, request.identities):
+                used += 1
+                if any(isinstance(each, Create) and each.flags & EPHEMERAL for each in writes):
+                    self._owners.add(session)
         return used
 
 
-def _write(operation: znodes.Operation) -> Create | Delete | SetData:
+def _write(operation: znodes.Operation) -> Write:
     if isinstance(operation, znodes.Create):
-        return Create(operation.path, operation.data or b"", operation.flags)
+        return Create(operation.path, operation.data or b"", operation.flags, operation.acl)
     if isinstance(operation, znodes.SetData):
         return SetData(operation.path, operation.data or b"", operation.version)
+    if isinstance(operation, znodes.SetAcl):
+        return SetAcl(*operation)
+    if isinstance(operation, znodes.Check):
+        return Check(*operation)
     assert isinstance(operation, znodes.Delete), f"no simulated client sends {operation}"
-    return Delete(operation.path, operation.version)
+    return Delete(*operation)
