@@ -45,13 +45,13 @@ class ZooKeeperCluster:
 
 
 @contextmanager
-def zookeeper_cluster(directory: Path) -> Iterator[ZooKeeperCluster]:
+def zookeeper_cluster(directory: Path, *flags: str) -> Iterator[ZooKeeperCluster]:
     """Runs three members that serve ZooKeeper's clients for the duration of the block."""
     cluster = make_cluster(directory, size=3)
     *ports, consul_port, dns_port = free_ports(5)
     addresses = [f"127.0.0.1:{port}" for port in ports]
     for server, address in zip(cluster.servers, addresses, strict=True):
-        server.extra = (f"--listen-zookeeper={address}",)
+        server.extra = (f"--listen-zookeeper={address}", *flags)
     cluster.servers[0].extra += (
         f"--listen-consul=127.0.0.1:{consul_port}",
         f"--listen-dns=127.0.0.1:{dns_port}",

@@ -14,8 +14,11 @@ import pytest
 from kvstore.frontends.zookeeper.bridge import Bridge
 from kvstore.frontends.zookeeper.server import ZooKeeperServer
 from kvstore.model.instances import Instance
+from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
+from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.znodes import Create, Delete, SetData
+from kvstore.store.statemachine.znodes.paths import Keys
 from tests.support import zookeeper_frames as zk
 from tests.support.discovery_nodes import curator
 from tests.unit.frontends.grpc.test_users_on_members import change
@@ -174,7 +177,7 @@ async def test_clients_keep_their_own_services_and_imported_copies(tmp_path: Pat
 async def test_changes_that_bypass_the_port_are_undone(
     tmp_path: Path, namespace: str, directory: str
 ) -> None:
-    """An older member proposes them without a check."""
+    """Older members and the etcd API propose them without a check."""
     async with secured(tmp_path) as (member, _):
         path, expected = f"{directory}/web-1", {"web-1": REAL, "web-2": REAL}
         await member.create(directory)
@@ -188,6 +191,9 @@ async def test_changes_that_bypass_the_port_are_undone(
         ):
             await member.write(*operations)
             await lists(member, directory, expected)
+        put = PutRequest(key=Keys(PREFIX).node(path), value=FORGED_DATA)
+        await member.node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+        await lists(member, directory, expected)
 
 
 @on_leaping_loop
