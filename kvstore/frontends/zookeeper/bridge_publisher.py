@@ -96,6 +96,7 @@ class Publisher:
         self._dirty_names: set[InstanceName] = set()
         self._dirty_paths: set[str] = set()
         self._dirty_directories: set[str] = set()
+        """The directories that have come into use, and may contain clients' nodes."""
         self._dotted_names: dict[str, ServiceName | None] = {}
         """The names with a dot that `default` instances ask for, and their owners at that time."""
         self._services: dict[ServiceName, _HealthyInstances] = {}
@@ -182,7 +183,8 @@ class Publisher:
         instance = entry.instance if entry is not None else None
         if instance is not None and not instance.routable:
             instance = None
-        if instance and name.namespace != DEFAULT_NAMESPACE and name.of not in self._services:
+        is_new = name.namespace != DEFAULT_NAMESPACE and name.of not in self._services
+        if instance and is_new and self._context.access().outsiders(name.of):
             self._dirty_directories.add(self._base + curator_names(instance)[0])
         healthy = self._services.setdefault(name.of, _HealthyInstances())
         if healthy.replace(name.id, instance):

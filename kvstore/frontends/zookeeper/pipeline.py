@@ -6,7 +6,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol
 
 from kvstore.errors import EtcdError
@@ -83,7 +83,7 @@ class Pipeline(ABC):
         """Whether the step is reading a state that later changes do not affect."""
         self._held_events: deque[tuple[int, bytes]] = deque()
         self._held_bytes = 0
-        self._held_responses: deque[tuple[float, Callable[[], None]]] = deque()
+        self._held_responses: deque[tuple[int, Callable[[], None]]] = deque()
         """The zxid of each unsent response of the step, and the function that sends it."""
         self._processing = False
         self._reading_paused = False
@@ -232,8 +232,8 @@ class Pipeline(ABC):
 
     def _complete_in_order(
         self,
-        responses: Iterable[tuple[float, Callable[[], None]]],
-        then: Callable[[], None] = lambda: None,
+        responses: Sequence[tuple[int, Callable[[], None]]],
+        then: Callable[[], None] | None = None,
     ) -> None:
         """Ends a step that set `_ordering`. Each response follows the events up to its zxid, and
         precedes the later ones."""
@@ -243,7 +243,8 @@ class Pipeline(ABC):
             self._release_events()
             while self._held_responses:
                 self._held_responses.popleft()[1]()
-            then()
+            if then is not None:
+                then()
 
         self._scanning = False
         self._held_responses.extend(responses)

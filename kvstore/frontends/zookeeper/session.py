@@ -17,7 +17,8 @@ import hmac
 import logging
 import math
 import secrets
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -99,7 +100,7 @@ class WritePolicy(Protocol):
 
     def forbids(self, user: str, operations: Sequence[Operation]) -> bool: ...
 
-    async def catch_up(self) -> None: ...
+    def catch_up(self) -> Awaitable[None]: ...
 
 
 class SessionHost(Protocol):
@@ -330,13 +331,16 @@ class Session(Pipeline):
 
     def _is_forbidden(self, request: Request) -> bool:
         policy, principal = self._host.write_policy, self.client.principal
-        return bool(policy and principal and policy.forbids(principal.user, _operations(request)))
+        if policy is None or principal is None:
+            return False
+        return policy.forbids(principal.user, _operations(request))
 
     async def _deny_write(self, request: Request) -> None:
         """Like `_deny`, for a write that the policy forbids."""
         assert self._host.write_policy is not None
         await self._host.write_policy.catch_up()
-        self._complete(lambda: self._respond(Code.NO_AUTH) if self._is_forbidden(request) else None)
+        allowed = not self._is_forbidden(request)
+        self._complete(lambda: None if allowed else self._respond(Code.NO_AUTH))
 
     def _reject(self, opcode: int) -> None:
         if opcode == OpCode.RECONFIG:
@@ -408,16 +412,18 @@ class Session(Pipeline):
 
         def job(view: TreeView) -> Job[tuple[int, bytes, int]]:
             try:
-                return 0, (yield from scan(self, view, request)), view.revision
+                result = yield from scan(self, view, request)
             except ZnodeError as error:
-                return error.code, b"", view.revision
+                return int(error.code), b"", view.revision
+            return 0, result, view.revision
+
+        self._ordering = self._scanning = True
+        code, body, zxid = await self._tree.scan(job)
 
         def set_watch() -> None:
             if type(request) is GetChildren and request.watch and not (code or self.closed):
                 self._watch_children(request.path, zxid)
 
-        self._ordering = self._scanning = True
-        code, body, zxid = await self._tree.scan(job)
         self._complete_in_order([(zxid, partial(self._respond, code, body, zxid))], set_watch)
 
     def _watch_children(self, path: str, zxid: int) -> None:
@@ -468,7 +474,10 @@ class Session(Pipeline):
             # Writes without an outcome were not executed, and stay in the queue.
             self._audit(writes[: len(outcomes)], outcomes)
             self._complete_in_order(
-                (each.zxid or math.inf, partial(self._respond_to_write, each)) for each in outcomes
+                [
+                    (each.zxid or sys.maxsize, partial(self._respond_to_write, each))
+                    for each in outcomes
+                ]
             )
 
         operations = [_operations(request) for request in writes]

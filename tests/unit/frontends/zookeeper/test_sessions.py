@@ -83,6 +83,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
             ]
 
 
+@pytest.mark.patches
 @on_leaping_loop
 async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
@@ -197,6 +198,7 @@ async def test_containers_and_ttl_nodes_are_reaped(tmp_path: Path) -> None:
         assert await tree.read(lambda view: view.get("/new"))
 
 
+@pytest.mark.patches
 @on_leaping_loop
 async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
