@@ -7,6 +7,7 @@ affect them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from kvstore.store.statemachine import StateMachine, StateView
@@ -15,7 +16,7 @@ from kvstore.store.statemachine.command import Command, CommandKind, decode
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache
-from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.errors import StorageError, WalCorruptError
 from kvstore.store.storage.wal_scan import Scan, scan_log
 from raft.types import Entry, EntryKind
 from tests.sim.tracking import users
@@ -131,7 +132,9 @@ def unapplied_entries(p: Process) -> Sequence[Entry]:
     on_disk: Sequence[Entry] = ()
     if log.applied < log.base_index:
         view = p.disk.durable_view()
-        on_disk = scan_log(view, wal_directory(p), keep_after=log.applied, settle=False).entries
+        # After injected corruption, a member runs until it needs these entries, and then stops.
+        with suppress(WalCorruptError):
+            on_disk = scan_log(view, wal_directory(p), keep_after=log.applied, settle=False).entries
     return [
         *(entry for entry in on_disk if entry.index <= log.base_index),
         *entries_between(log, log.applied + 1, log.last_index),
