@@ -46,7 +46,7 @@ class Channel:
         self._dialer: threading.Thread | None = None
         self._dial_failure = ""
         """Why the last connection attempt failed."""
-        self._unsupported = ""
+        self.unsupported = ""
         """Why this endpoint is left to grpcio."""
         self._closed = False
 
@@ -89,6 +89,7 @@ class Channel:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection[0].close()
+            self.unsupported = self.unsupported or connection[1].unusual
 
     def _exchange(self, sock: socket.socket, http2: Http2Client, deadline: float) -> bytes:
         """Sends and receives until the call ends, with keepalive pings while the server is
@@ -137,17 +138,17 @@ class Channel:
         if self._connection is not None and not _is_usable(*self._connection):
             self._disconnect()
         dialing = self._dialer is not None and self._dialer.is_alive()
-        if not dialing and self._connection is None and not self._unsupported:
+        if not dialing and self._connection is None and not self.unsupported:
             self._dialer = threading.Thread(target=self._dial, name="kvstore-dial", daemon=True)
             try:
                 self._dialer.start()
             except RuntimeError as error:
-                self._dialer, self._unsupported = None, str(error)
+                self._dialer, self.unsupported = None, str(error)
         if self._dialer is not None and not self._dial_failure:
             self._dialer.join(min(max(deadline - time.monotonic(), 0.0), _WAIT_MAX_S))
         failure = self._dial_failure  # read first: `_dial` clears it after it has connected
-        if self._unsupported:
-            raise NotProcessedError(self._unsupported)
+        if self.unsupported:
+            raise NotProcessedError(self.unsupported)
         if self._connection is not None and time.monotonic() < deadline:
             return self._connection
         if failure:
@@ -165,7 +166,7 @@ class Channel:
         except TimeoutError as error:
             self._dial_failure = f"timed out: {error}"
         except Exception as error:
-            self._unsupported = repr(error)
+            self.unsupported = repr(error)
         if self._closed:
             self._disconnect()
 
@@ -199,8 +200,8 @@ class Channel:
             while not http2.ready:
                 data = _until(sock, deadline).recv(_READ_BYTES)
                 http2.receive(data)
-                if not data or http2.goaway:
-                    raise NotProcessedError("the server closed the connection")
+                if not data or http2.goaway or http2.unusual:
+                    raise NotProcessedError(http2.unusual or "the server closed the connection")
         except Exception as error:
             sock.close()
             if isinstance(error, TimeoutError):
@@ -243,17 +244,17 @@ def _until(sock: socket.socket, deadline: float) -> socket.socket:
 
 
 def _is_usable(sock: socket.socket, http2: Http2Client) -> bool:
-    """Processes what arrived while the connection was idle, and returns whether it is open."""
+    """Processes what arrived while the connection was idle. Returns whether a call may start."""
     sock.settimeout(0.001)
     try:
         http2.receive(b"")
         data = sock.recv(_READ_BYTES)
         http2.receive(data)
     except TimeoutError:
-        return not http2.goaway
+        return not (http2.goaway or http2.unusual)
     except (OSError, StatusError):
         return False
-    return bool(data) and not http2.goaway
+    return bool(data) and not (http2.goaway or http2.unusual)
 
 
 def _timeout_header(remaining_s: float) -> list[tuple[str, str]]:

@@ -1,8 +1,8 @@
 """A single-threaded client for unary calls that imports grpcio only when it is needed.
 
 Settings, retry policy, login and errors are those of `kvstore.client`; only the transport differs.
-Whatever `Channel` does not handle, it reports before the server has processed the request, and
-grpcio then makes that attempt.
+If `Channel` meets anything unusual before the server has processed the request, grpcio makes that
+attempt and all later ones. If it fails on something unusual afterwards, grpcio repeats only a read.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from kvstore.cli.direct.channel import Channel
 from kvstore.cli.direct.http2 import NotProcessedError, StatusError
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.client.base import ClientBase, ConnectionBase
+from kvstore.client.call import Effect
 from kvstore.client.errors import DESERIALIZATION_ERROR, KvError
 from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.errors import Code
@@ -108,8 +109,9 @@ class _Connection(ConnectionBase):
         deadline = self.clock() + (math.inf if timeout_s is None else timeout_s)
         if endpoint.secure and self.tls.verify and self.tls.ca is None:  # grpcio has its own CAs
             return self._send_with_grpcio(call, endpoint, deadline, metadata)
+        channel = self._channel(endpoint)
         try:
-            data = self._channel(endpoint).call(
+            data = channel.call(
                 call.method.path,
                 call.request.SerializeToString(),
                 deadline - self.clock(),
@@ -118,8 +120,12 @@ class _Connection(ConnectionBase):
             return call.method.response.FromString(data)
         except DecodeError:
             raise StatusError(Code.INTERNAL, DESERIALIZATION_ERROR) from None
+        except StatusError:
+            if not channel.unsupported or call.effect is not Effect.READ:
+                raise
         except NotProcessedError:
-            return self._send_with_grpcio(call, endpoint, deadline, metadata)
+            pass
+        return self._send_with_grpcio(call, endpoint, deadline, metadata)
 
     def _send_with_grpcio(
         self, call: Unary[Any], endpoint: Endpoint, deadline: float, metadata: Metadata

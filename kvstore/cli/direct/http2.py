@@ -27,13 +27,28 @@ _DEFAULT_WINDOW: Final = 65_535
 _WINDOW_MAX: Final = 2**31 - 1
 """The receive window. It is also protobuf's size limit, so a response never waits for credit."""
 
+_USUAL_SETTINGS: Final = {
+    _HEADER_TABLE_SIZE: range(4096, 2**32),  # less would require a dynamic table size update
+    _ENABLE_PUSH: range(1),
+    3: range(1, 2**32),  # MAX_CONCURRENT_STREAMS
+    _INITIAL_WINDOW_SIZE: range(_WINDOW_MAX + 1),
+    5: range(_FRAME_BYTES_MAX, 2**24),  # MAX_FRAME_SIZE
+    6: range(8192, 2**32),  # MAX_HEADER_LIST_SIZE
+    8: range(2),  # ENABLE_CONNECT_PROTOCOL
+    9: range(2),  # NO_RFC7540_PRIORITIES
+}
+"""The server's settings, by identifier, and the values that this client works with."""
+_USUAL_CONNECTION_FRAMES: Final = (_SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE)
+_PROTOCOL_VIOLATIONS: Final = (1, 3, 4, 5, 6, 9)
+"""The error codes with which a server objects to the way that this client uses HTTP/2."""
+
 OK_TRAILERS: Final = (
     b"\x00\x0bgrpc-status\x010",
     bytes.fromhex("00889acac8b21234da8f0130"),
     bytes.fromhex("00889acac8b21234da8f013000899acac8b5254207317f00"),
 )
 """`grpc-status: 0` as kvstore and etcd encode it. Only other trailers need the `hpack` library,
-which is slow to import. The dynamic table is disabled, so each block decodes on its own."""
+which is slow to import. None of them refers to the dynamic table."""
 _STATUS_200: Final = (b"\x88", b"\x20\x88")
 """The start of a header block with `:status: 200`, optionally after a table size update."""
 
@@ -61,6 +76,10 @@ class StatusError(Exception):
         self.message = message
 
 
+class _ProtocolError(StatusError):
+    """The server sent something that this client cannot process."""
+
+
 class NotProcessedError(Exception):
     """The request was not sent, or the server guarantees that it did not process it."""
 
@@ -73,6 +92,9 @@ class Http2Client:
         """Whether the server's settings have arrived."""
         self.goaway = ""
         """A description of the server's GOAWAY frame, after which no call may start."""
+        self.unusual = ""
+        """Why further calls are left to grpcio. A call in flight continues, because the server may
+        be processing it."""
         self.response: bytes | None = None
         """The response message, once the call has succeeded."""
         self._input = b""
@@ -88,6 +110,8 @@ class Http2Client:
         self._block: bytes | None = None
         """A header block that awaits CONTINUATION frames."""
         self._block_ends_stream = False
+        self._blocks: list[bytes] = []
+        """All header blocks so far, because a later one may refer to their fields."""
         settings = (_HEADER_TABLE_SIZE, 0, _ENABLE_PUSH, 0, _INITIAL_WINDOW_SIZE, _WINDOW_MAX)
         self._send(_SETTINGS, 0, 0, struct.pack(">HLHLHL", *settings))
         self._send(_WINDOW_UPDATE, 0, 0, struct.pack(">L", _WINDOW_MAX - _DEFAULT_WINDOW))
@@ -126,6 +150,13 @@ class Http2Client:
 
     def receive(self, data: bytes) -> None:
         """Processes bytes from the server. Raises StatusError or NotProcessedError."""
+        try:
+            self._receive(data)
+        except _ProtocolError as error:
+            self.unusual = error.message
+            raise
+
+    def _receive(self, data: bytes) -> None:
         data, at = self._input + data, 0
         while len(data) - at >= _HEAD_BYTES:
             size_and_kind, flags, stream = struct.unpack_from(">LBL", data, at)
@@ -157,8 +188,12 @@ class Http2Client:
             self._on_stream_frame(kind, flags, payload)
 
     def _on_connection_frame(self, kind: int, flags: int, payload: bytes) -> None:
-        if kind == _SETTINGS and not flags & _ACK:
+        if kind not in _USUAL_CONNECTION_FRAMES:
+            self.unusual = f"frame of type {kind}"
+        elif kind == _SETTINGS and not flags & _ACK:
             for name, value in struct.iter_unpack(">HL", payload):
+                if value not in _USUAL_SETTINGS.get(name, ()):
+                    self.unusual = f"setting {name} is {value}"
                 if name == _INITIAL_WINDOW_SIZE:
                     self._stream_window += value - self._initial_window
                     self._initial_window = value
@@ -172,6 +207,8 @@ class Http2Client:
             last_stream, code = struct.unpack_from(">LL", payload)
             text = payload[8:].decode(errors="replace")
             self.goaway = f"GOAWAY received; Error code: {code}; Debug Text: {text}"
+            if code in _PROTOCOL_VIOLATIONS:
+                self.unusual = self.goaway
             if self._active and not self._responded and last_stream & _WINDOW_MAX < self._stream:
                 raise NotProcessedError(self.goaway)
 
@@ -194,30 +231,33 @@ class Http2Client:
         elif kind == _RST_STREAM:
             (code,) = struct.unpack(">L", payload)
             message = f"Stream removed (RST_STREAM (Received RST_STREAM with error code {code}))"
+            if code in _PROTOCOL_VIOLATIONS:
+                self.unusual = message
             raise StatusError(_CODE_BY_RESET.get(code, Code.INTERNAL), message)
 
     def _on_fragment(self, flags: int, fragment: bytes) -> None:
         block = self._block = (self._block or b"") + fragment
-        if len(block) > _HEADER_BYTES_MAX:
+        if len(block) + sum(map(len, self._blocks)) > _HEADER_BYTES_MAX:
             raise _protocol_error(f"headers exceed {_HEADER_BYTES_MAX} bytes")
         if not flags & _END_HEADERS:
             return
         self._block = None
+        self._blocks.append(block)
         if not self._block_ends_stream:
             if not block.startswith(_STATUS_200):
-                _check_http_status(_decode(block))
+                _check_http_status(_decode_last(self._blocks))
             return
         if block not in OK_TRAILERS:
-            _check_trailers(_decode(block))
+            _check_trailers(_decode_last(self._blocks))
         if self._body[:_PREFIX_BYTES] != struct.pack(">Bl", 0, len(self._body) - _PREFIX_BYTES):
-            raise StatusError(Code.INTERNAL, "the response is not one uncompressed message")
+            raise _ProtocolError(Code.INTERNAL, "the response is not one uncompressed message")
         self._active = False
         self.response = bytes(memoryview(self._body)[_PREFIX_BYTES:])
         self._body = bytearray()
 
 
 def _protocol_error(problem: str) -> StatusError:
-    return StatusError(Code.UNAVAILABLE, f"Failed parsing HTTP/2 ({problem})")
+    return _ProtocolError(Code.UNAVAILABLE, f"Failed parsing HTTP/2 ({problem})")
 
 
 def _literal(text: str) -> bytes:
@@ -239,11 +279,12 @@ def _unpadded(flags: int, payload: bytes) -> bytes:
     return payload[1 : len(payload) - payload[0]]
 
 
-def _decode(block: bytes) -> dict[str, str]:
+def _decode_last(blocks: list[bytes]) -> dict[str, str]:
     import hpack
 
+    decoder = hpack.Decoder(_HEADER_BYTES_MAX)
     try:
-        fields = hpack.Decoder(_HEADER_BYTES_MAX).decode(block, raw=True)
+        *_, fields = (decoder.decode(block, raw=True) for block in blocks)
     except hpack.HPACKError:
         raise _protocol_error("invalid header block") from None
     return {

@@ -92,7 +92,8 @@ Reaction = Callable[[socket.socket, h2.connection.H2Connection, int], object]
 class Scripted:
     """A gRPC server, built on the `h2` library, that records requests and reacts as instructed."""
 
-    def __init__(self, reactions: tuple[Reaction, ...]) -> None:
+    def __init__(self, reactions: tuple[Reaction, ...], greeting: bytes) -> None:
+        self.greeting = greeting
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
         self.reactions = reactions
@@ -109,7 +110,7 @@ class Scripted:
         connection.initiate_connection()
         request: dict[bytes, bytes] = {}
         with sock, suppress(OSError):
-            sock.sendall(connection.data_to_send())
+            sock.sendall(connection.data_to_send() + self.greeting)
             while data := sock.recv(1 << 16):
                 for event in connection.receive_data(data):
                     if isinstance(event, h2.events.RequestReceived):
@@ -126,9 +127,10 @@ class Scripted:
 
 
 @contextmanager
-def scripted(*reactions: Reaction) -> Iterator[Scripted]:
-    """Runs a server that uses one reaction per request, and repeats the last."""
-    server = Scripted(reactions)
+def scripted(*reactions: Reaction, greeting: bytes = b"") -> Iterator[Scripted]:
+    """Runs a server that uses one reaction per request, and repeats the last. It sends `greeting`
+    with its settings."""
+    server = Scripted(reactions, greeting)
     thread = threading.Thread(target=server.accept)
     thread.start()
     try:
@@ -205,6 +207,83 @@ def test_a_write_that_was_not_processed_is_retried(rejection: Reaction) -> None:
         argv = f"--endpoints={server.address}", *PATIENT, "put", "k", "v"
         assert same(*argv, delegates=True, before=server.requests.clear).stdout == b"OK\n"
         assert len(server.requests) == 2
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return struct.pack(">LBL", len(payload) << 8 | kind, flags, stream) + payload
+
+
+def setting(name: int, value: int) -> bytes:
+    return frame(4, 0, 0, struct.pack(">HL", name, value))
+
+
+def raw(*frames: bytes) -> Reaction:
+    return lambda sock, *_: sock.sendall(b"".join(frames))
+
+
+def senders(server: Scripted) -> list[str]:
+    names = (b"grpc-python" in each[b"user-agent"] for each in server.requests)
+    return ["grpcio" if is_grpcio else "direct" for is_grpcio in names]
+
+
+UNUSUAL_GREETINGS = {
+    "no header table": setting(1, 0),
+    "small header table": setting(1, 4095),
+    "no streams yet": setting(3, 0) + setting(3, 1),
+    "small header list": setting(6, 4096),
+    "unknown setting": setting(0xABCD, 1),
+    "unknown frame": frame(0xC, 0, 0, b""),
+}
+
+
+@pytest.mark.parametrize("name", UNUSUAL_GREETINGS)
+def test_unusual_servers_are_left_to_grpcio(name: str) -> None:
+    with scripted(respond(), greeting=UNUSUAL_GREETINGS[name]) as server:
+        argv = f"--endpoints={server.address}", *PATIENT, "put", "k", "v"
+        assert run_direct(*argv, delegates=True).stdout == b"OK\n"
+    assert senders(server) == ["grpcio"]
+
+
+def test_a_call_survives_unusual_settings_and_the_next_uses_grpcio() -> None:
+    def login(sock: socket.socket, connection: h2.connection.H2Connection, stream: int) -> None:
+        connection.update_settings({1: 0})
+        respond(body=b"\x12\x01t")(sock, connection, stream)
+
+    with scripted(login, respond()) as server:
+        argv = f"--endpoints={server.address}", *PATIENT, "--user=a:b", "put", "k", "v"
+        assert run_direct(*argv, delegates=True).stdout == b"OK\n"
+    assert senders(server) == ["direct", "grpcio"]
+
+
+UNUSUAL_RESPONSES: dict[str, Reaction] = {
+    "unknown header index": raw(frame(1, 5, 1, b"\xfe")),
+    "compressed": raw(frame(0, 0, 1, b"\1\0\0\0\0"), frame(1, 5, 1, OK_TRAILERS[0])),
+    "push": raw(frame(5, 4, 1, bytes(4))),
+    "stream protocol error": reset(1),
+    "compression error": lambda sock, *_: (
+        sock.sendall(frame(7, 0, 0, struct.pack(">LL", 1, 9))) or close(sock)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", UNUSUAL_RESPONSES)
+def test_after_an_unusual_response_grpcio_repeats_only_a_read(name: str) -> None:
+    with scripted(UNUSUAL_RESPONSES[name], respond()) as server:
+        at = f"--endpoints={server.address}", *PATIENT
+        assert run_direct(*at, "get", "k", delegates=True).code == 0
+        assert senders(server) == ["direct", "grpcio"]
+        server.requests.clear()
+        assert run_direct(*at, "put", "k", "v", delegates=True).code != 0
+        assert senders(server) == ["direct"]
+
+
+def test_trailers_may_refer_to_earlier_headers() -> None:
+    encoder = hpack.Encoder()  # ignores the client's table size
+    headers = encoder.encode([(":status", "200"), ("server", "proxy")])
+    trailers = encoder.encode([("server", "proxy"), ("grpc-status", "0")])
+    frames = frame(1, 4, 1, headers), frame(0, 0, 1, bytes(5)), frame(1, 5, 1, trailers)
+    with scripted(raw(*frames)) as server:
+        assert run_direct(f"--endpoints={server.address}", *PATIENT, "put", "k", "v").code == 0
 
 
 def test_flow_control_padding_and_continuation_frames() -> None:
