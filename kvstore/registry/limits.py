@@ -14,6 +14,8 @@ __all__ = (
     "CACHE_BYTES_MAX",
     "CACHE_DEPENDENCY_BYTES",
     "CACHE_ENTRY_BYTES",
+    "CACHE_REMOVALS_INLINE",
+    "CACHE_REMOVALS_PER_ITERATION",
     "CACHE_VALUE_SHARE",
     "CHANGE_ATTEMPTS",
     "CHECKER_LEAVE_S",
@@ -71,7 +73,10 @@ CACHE_BYTES_MAX: Final = 128 * 1024 * 1024
 """Maximum size of a member's response cache, for all APIs together."""
 CACHE_VALUE_SHARE: Final = 0.5
 """A value that would occupy more than this share of the cache is not cached."""
-CACHE_ENTRY_BYTES: Final = 400
+CACHE_REMOVALS_INLINE: Final = 32
+CACHE_REMOVALS_PER_ITERATION: Final = 500
+"""Cached values that a change frees immediately, and that each later event loop iteration frees."""
+CACHE_ENTRY_BYTES: Final = 500
 CACHE_DEPENDENCY_BYTES: Final = 300
 """Estimated bookkeeping memory for each cached value, and for each of its dependencies."""
 

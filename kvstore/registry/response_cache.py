@@ -10,6 +10,9 @@ built now. The catalog invalidates these, and clears the cache when it reloads:
     a `ServiceName`    the service's instances, settings, self-preservation record or invalid keys
     `ANY_SERVICE`      the same for any service
 
+Invalidation takes constant time. Many values are freed over several event loop iterations, during
+which each lookup checks that its value is still listed under all of its dependencies.
+
 The cache knows nothing about users or time. Callers authorize every request, and put permissions
 in the key if the content depends on them.
 """
@@ -26,6 +29,8 @@ from kvstore.registry.limits import (
     CACHE_BYTES_MAX,
     CACHE_DEPENDENCY_BYTES,
     CACHE_ENTRY_BYTES,
+    CACHE_REMOVALS_INLINE,
+    CACHE_REMOVALS_PER_ITERATION,
     CACHE_VALUE_SHARE,
 )
 
@@ -34,6 +39,8 @@ __all__ = ("ANY_SERVICE", "CacheSection", "ResponseCache")
 V = TypeVar("V")
 
 ANY_SERVICE: Final = "any service"
+_EVERYTHING: Final = object()
+"""A dependency of every value."""
 
 
 def _size_of(key: object) -> int:
@@ -55,7 +62,7 @@ class _Entry:
     ) -> None:
         self.section = section
         self.key = key
-        self.dependencies = dependencies
+        self.dependencies = (*dependencies, _EVERYTHING)
         self.size = CACHE_ENTRY_BYTES + _size_of(key)
         for dependency in dependencies:
             self.size += CACHE_DEPENDENCY_BYTES + getsizeof(dependency)
@@ -65,10 +72,11 @@ class _Entry:
 
     def use(self) -> bool:
         """Returns whether the value is cached, and records a hit if so."""
-        if self.value is None:
+        cache = self.section._cache
+        if self.value is None or (cache._stale and cache._is_stale(self)):
             return False
         self.section.hits += 1
-        self.section._cache._by_use.move_to_end(self)
+        cache._by_use.move_to_end(self)
         return True
 
 
@@ -85,6 +93,9 @@ class ResponseCache:
         self._by_use: OrderedDict[_Entry, None] = OrderedDict()
         """All entries, the least recently used first."""
         self._dependents: dict[Hashable, set[_Entry]] = {}
+        self._stale: list[set[_Entry]] = []
+        """The former dependents of invalidated dependencies, until they have been removed."""
+        self._freeing: asyncio.Handle | None = None
 
     @property
     def sections(self) -> Mapping[str, CacheSection[Any]]:
@@ -98,21 +109,40 @@ class ResponseCache:
         return self._sections[name]
 
     def invalidate(self, dependency: Hashable) -> None:
-        """Removes the values that depend on `dependency`, including those still being built."""
-        dependents = self._dependents.get(dependency)
+        """Invalidates the values that depend on `dependency`, including those still being built."""
+        dependents = self._dependents.pop(dependency, None)
         if dependents is not None:
-            for entry in list(dependents):
-                self._remove(entry)
+            self._stale.append(dependents)
+            self._free(CACHE_REMOVALS_INLINE)
 
     def clear(self) -> None:
-        """Removes all values."""
-        for section in self._sections.values():
-            section._entries.clear()
-        for entry in self._by_use:
-            entry.value = None
-        self._by_use.clear()
-        self._dependents.clear()
-        self.size = 0
+        """Invalidates all values."""
+        self.invalidate(_EVERYTHING)
+
+    def _is_stale(self, entry: _Entry) -> bool:
+        """Returns whether an entry has been invalidated, but not removed yet."""
+        return any(entry not in self._dependents.get(each, ()) for each in entry.dependencies)
+
+    def _free(self, count: int) -> None:
+        """Removes up to `count` entries that are stale or exceed the size limit, and schedules the
+        removal of the rest."""
+        while self._stale or self.size > self.max_bytes:
+            if count <= 0 and self.size <= 2 * self.max_bytes:
+                if self._freeing is None:
+                    self._freeing = asyncio.get_running_loop().call_soon(self._free_more)
+                return
+            if not self._stale:
+                self._remove(next(iter(self._by_use)))
+                self.evictions += 1
+            elif not self._stale[-1]:
+                self._stale.pop()
+            elif (entry := self._stale[-1].pop()) in self._by_use:
+                self._remove(entry)
+            count -= 1
+
+    def _free_more(self) -> None:
+        self._freeing = None
+        self._free(CACHE_REMOVALS_PER_ITERATION)
 
     def _add(self, entry: _Entry) -> None:
         """Adds an entry, replacing any with the same key."""
@@ -126,9 +156,7 @@ class ResponseCache:
         for dependency in entry.dependencies:
             self._dependents.setdefault(dependency, set()).add(entry)
         self.size += entry.size
-        while self.size > self.max_bytes:
-            self._remove(next(iter(self._by_use)))
-            self.evictions += 1
+        self._free(CACHE_REMOVALS_INLINE)
 
     def _remove(self, entry: _Entry) -> None:
         del entry.section._entries[entry.key]
@@ -187,7 +215,7 @@ class CacheSection(Generic[V]):
         if value is not None:
             return value
         entry = self._entries.get(key)
-        if entry is None:
+        if entry is None or self._cache._is_stale(entry):
             self.misses += 1
             entry = _Entry(self, key, depends_on)
             entry.task = asyncio.create_task(self._build(entry, build), name="cached response")
@@ -213,7 +241,7 @@ class CacheSection(Generic[V]):
         try:
             value, size = await build()
         finally:
-            is_current = self._entries.get(pending.key) is pending
+            is_current = not self._cache._is_stale(pending)
             if is_current:
                 self._cache._remove(pending)
             pending.task = None  # breaks the cycle through this frame

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
+from kvstore.frontends.http.time_slicing import TimeSlice
 
 __all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "Write", "is_replayable")
 
@@ -104,7 +105,7 @@ class ReplayCache:
 
     def __init__(self) -> None:
         self._replays: OrderedDict[ReplayKey, Replay] = OrderedDict()
-        self._sweeper: asyncio.TimerHandle | None = None
+        self._sweeper: asyncio.Handle | None = None
         self.size = 0
         """The total size in bytes."""
 
@@ -144,10 +145,15 @@ class ReplayCache:
         if self._sweeper is None and self._replays:
             self._sweeper = asyncio.get_running_loop().call_later(limits.SWEEP_S, self._sweep)
 
-    def _sweep(self) -> None:
-        self._sweeper = None
-        for key in [key for key, replay in self._replays.items() if not replay.used]:
-            self._remove(key)
-        for replay in self._replays.values():
-            replay.used = False
+    def _sweep(self, keys: list[ReplayKey] | None = None) -> None:
+        """Drops unused responses, one time slice at a time. `keys` are those left to check."""
+        keys = list(self._replays) if keys is None else keys
+        time_slice = TimeSlice()
+        while keys and not time_slice.expired:
+            replay = self._replays.get(key := keys.pop())
+            if replay is not None and replay.used:
+                replay.used = False
+            else:
+                self._remove(key)
+        self._sweeper = asyncio.get_running_loop().call_soon(self._sweep, keys) if keys else None
         self._schedule_sweep()

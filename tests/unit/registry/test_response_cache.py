@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import tracemalloc
+from functools import partial
+from itertools import pairwise
 
 import pytest
 
 from kvstore.registry.response_cache import ResponseCache
+from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
 
@@ -93,3 +96,63 @@ async def test_build_is_shared_until_a_dependency_changes() -> None:
     with pytest.raises(OSError):
         await failing
     assert (len(section), cache.size) == (0, 0)
+
+
+def filled(count: int) -> ResponseCache:
+    """Returns a full cache of small values that all depend on "x"."""
+    cache = ResponseCache()
+    for number in range(count):
+        cache.section("one").put(number, "old", 10, ("x",))
+    cache.max_bytes = cache.size
+    return cache
+
+
+@pytest.mark.parametrize("cause", ["invalidate", "clear", "large value"])
+@on_loop
+async def test_many_values_are_freed_over_many_iterations(cause: str) -> None:
+    cache = filled(90_000)
+    section = cache.section("one")
+    sizes = [len(section)]
+    match cause:
+        case "invalidate":
+            cache.invalidate("x")
+        case "clear":
+            cache.clear()
+        case _:
+            assert cache.section("two").put("key", "large", int(0.49 * cache.max_bytes), ())
+    while len(section) < sizes[-1]:
+        sizes.append(len(section))
+        await asyncio.sleep(0)
+    assert max(before - after for before, after in pairwise(sizes)) <= 500
+    assert cache.size <= cache.max_bytes
+    assert 45_000 < len(section) < 46_000 if cause == "large value" else cache.size == 0
+
+
+@pytest.mark.parametrize("clear", [False, True])
+@on_loop
+async def test_a_value_that_is_not_freed_yet_is_never_used(clear: bool) -> None:
+    cache = filled(2_000)
+    cache.max_bytes *= 10
+    section, finish = cache.section("one"), asyncio.Event()
+    validators = [section.validator(number, "old") for number in range(2_000)]
+
+    async def build(value: str) -> tuple[str, int]:
+        await finish.wait()
+        return value, 10
+
+    def load_all(value: str) -> asyncio.Future[list[str]]:
+        build_value = partial(build, value)
+        return asyncio.gather(*(section.load(-key, ("x",), build_value) for key in range(1, 500)))
+
+    early = load_all("old")
+    await asyncio.sleep(0)
+    cache.clear() if clear else cache.invalidate("x")
+    assert not any(is_current() for is_current in validators)
+    assert [section.get(number) for number in range(2_000)] == [None] * 2_000
+    for number in range(100):
+        section.put(number, "new", 10, ("x",))
+    late = load_all("new")
+    finish.set()
+    assert (set(await early), set(await late)) == ({"old"}, {"new"})
+    await until(lambda: len(section) == 599)
+    assert {section.get(number) for number in range(-499, 100)} == {"new"}
