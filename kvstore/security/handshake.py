@@ -61,8 +61,8 @@ class HandshakeProtocol(asyncio.Protocol):
             return
         self.has_received = True
         self._data += data
-        if len(self._data) > HANDSHAKE_BYTES_MAX:
-            self.abort()
+        if len(self._data) > HANDSHAKE_BYTES_MAX:  # a large request may follow the handshake
+            self.raw.pause_reading()
         self._changed.set()
 
     def eof_received(self) -> bool:
@@ -96,6 +96,8 @@ class HandshakeProtocol(asyncio.Protocol):
     def take(self) -> bytes:
         """Returns and clears the buffered data."""
         data, self._data = self._data, b""
+        if len(data) > HANDSHAKE_BYTES_MAX:
+            self.raw.resume_reading()
         return data
 
     async def _wait_for_data(self) -> None:

@@ -29,7 +29,7 @@ HANDSHAKES_MAX: Final = 1024
 """The maximum number of concurrent handshakes. Beyond it, the oldest is canceled."""
 
 HANDSHAKE_BYTES_MAX: Final = 256 * 1024
-"""The maximum amount of data buffered from an unauthenticated connection."""
+"""The amount of buffered data at which reading from an unauthenticated connection pauses."""
 
 HANDSHAKE_THREADS: Final = 2
 """The number of handshake threads. A signature takes up to a few milliseconds, which is too long
@@ -45,8 +45,9 @@ counted."""
 RECORD_BYTES: Final = 16 * 1024
 """The maximum payload of a TLS record."""
 
-BYTES_PER_WRITE: Final = 512 * 1024
-"""The amount of encrypted data accumulated before it is written to the socket."""
+BYTES_PER_WRITE: Final = 64 * 1024
+"""The amount of encrypted data accumulated before it is written to the socket. OpenSSL keeps a
+buffer of this size until the connection closes."""
 
 RETRY_S: Final = 1.0
 """The interval after which unusable files are reloaded even if they appear unchanged."""

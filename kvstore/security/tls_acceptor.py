@@ -177,6 +177,7 @@ class TlsAcceptor:
         except ConnectionError as error:
             # TCP health probes connect and disconnect immediately.
             _LOG.debug("%s: %s", _remote(connection), error)
+            raw.close()
         except BaseException as error:
             if error.args == (_TOO_MANY,):
                 self._shared.log_rejection(self._kind, _remote(connection), _TOO_MANY)
@@ -185,6 +186,7 @@ class TlsAcceptor:
         else:
             if not raw.is_closing():
                 connection.hand_over(stream, factory())
+                connection.repeat_eof()
 
     def _handle_plaintext(
         self, connection: _IncomingConnection, factory: ProtocolFactory, also_plain: bool
@@ -195,6 +197,7 @@ class TlsAcceptor:
             raw.set_protocol(protocol)
             protocol.connection_made(raw)
             protocol.data_received(connection.take())
+            connection.repeat_eof()
             return
         self._shared.log_rejection(self._kind, _remote(connection), NO_TLS)
         connection.reject(self._plaintext_response)
@@ -249,6 +252,19 @@ class _IncomingConnection(HandshakeProtocol):
         super().connection_made(transport)
         work = self._acceptor.receive(self, self._factory, self._also_plain)
         self._shared.admit(asyncio.get_running_loop().create_task(work))
+
+    def eof_received(self) -> bool:
+        """Keeps the connection open, because a complete request may be waiting in the buffer."""
+        super().eof_received()
+        return not self._discarding
+
+    def repeat_eof(self) -> None:
+        """Notifies the new protocol if the input ended before the connection was handed over."""
+        raw = self.raw
+        if self._eof and not raw.is_closing():
+            protocol: Any = raw.get_protocol()
+            if not protocol.eof_received():
+                raw.close()
 
 
 def _remote(connection: HandshakeProtocol) -> str:
