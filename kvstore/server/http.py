@@ -231,6 +231,7 @@ class _EarlyConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._data = b""
+        self._eof = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports implement asyncio.Transport but do not inherit from it.
@@ -242,7 +243,8 @@ class _EarlyConnection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        return False
+        self._eof = True
+        return True
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._transport = None
@@ -258,6 +260,8 @@ class _EarlyConnection(asyncio.Protocol):
         transport.resume_reading()
         if self._data:
             protocol.data_received(self._data)
+        if self._eof and not protocol.eof_received():
+            transport.close()
 
     def close(self) -> None:
         if self._transport is not None:

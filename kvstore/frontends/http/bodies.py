@@ -28,6 +28,7 @@ __all__ = (
     "BODY_TIMEOUT",
     "BodyTooLargeError",
     "allow_anonymous",
+    "fail_incomplete_body",
     "parse_body",
     "body_chunks",
     "read_body",
@@ -87,6 +88,13 @@ def allow_anonymous() -> None:
     """A no-op authentication check, for endpoints that accept anonymous bodies."""
 
 
+def fail_incomplete_body(request: web.BaseRequest) -> None:
+    """Makes reading the body fail unless all of it has been received."""
+    if not request.content.is_eof():
+        request.content.set_exception(ConnectionResetError())
+        request.content.feed_eof()
+
+
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
@@ -144,7 +152,8 @@ async def _receive_body(
     if length > max_bytes:
         raise BodyTooLargeError(length, max_bytes)
     request[_CONSUMED] = True
-    if length <= SMALL_BYTES and request.content.is_eof() and not _is_compressed(request):
+    is_complete = request.content.is_eof() and request.content.exception() is None
+    if length <= SMALL_BYTES and is_complete and not _is_compressed(request):
         body = request.content.read_nowait()
         if len(body) > SMALL_BYTES:
             authenticate()

@@ -18,6 +18,7 @@ from kvstore.base.listeners import connection_counts
 from kvstore.base.metrics import Metrics
 from kvstore.errors import DISK_STALLED
 from kvstore.frontends.http.connection import served_by_port
+from kvstore.frontends.http.flow_control import RESPONSE_BUDGET
 from kvstore.pb.names import alarm_name
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import NodeStatus
@@ -247,7 +248,7 @@ class OsCollector(_LazyCollector):
 
 
 class PortsCollector(_LazyCollector):
-    """Exports client connections and fast path responses by listener type."""
+    """Exports client connections and fast path responses by listener type, and unsent responses."""
 
     def collect(self) -> Iterator[Metric]:
         connected = GaugeMetricFamily(
@@ -271,6 +272,16 @@ class PortsCollector(_LazyCollector):
         for port, count in sorted(served_by_port().items()):
             served.add_metric([port], count)
         yield from (connected, rejected, served)
+        yield GaugeMetricFamily(
+            "kvstore_http_unsent_bytes",
+            "Memory held by HTTP responses that clients have not read yet.",
+            value=RESPONSE_BUDGET.bytes,
+        )
+        yield CounterMetricFamily(
+            "kvstore_http_evicted_connections",
+            "HTTP connections closed because unsent responses exceeded their memory budget.",
+            value=RESPONSE_BUDGET.closed,
+        )
 
 
 def _open_files() -> int:

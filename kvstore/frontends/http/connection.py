@@ -20,7 +20,10 @@ from weakref import WeakSet
 from aiohttp import web
 
 from kvstore.frontends.http import fast_path_limits as limits
+from kvstore.frontends.http.bodies import fail_incomplete_body
 from kvstore.frontends.http.fast_path import Exchange, Sample, exchange_of
+from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
 from kvstore.frontends.http.replays import Replay, ReplayCache, ReplayKey, Write, is_replayable
 from kvstore.frontends.http.request_head import HEAD_END, HeadParser, RequestHead
 from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGroup
@@ -104,6 +107,7 @@ class HttpConnection(LimitedRequestHandler):
         "_body_left",
         "_client_address",
         "_fast",
+        "_half_closed",
         "_parked",
         "_partial_head",
         "_running_write",
@@ -129,6 +133,8 @@ class HttpConnection(LimitedRequestHandler):
         self._parked: ParkedQuery | None = None
         self._running_write: _RunningWrite | None = None
         """Set until the response has been sent, whether from here or by aiohttp."""
+        self._half_closed: asyncio.Task[None] | None = None
+        """Runs from the end of the input until the connection closes."""
         self.exchange: Exchange | None = None
         """Belongs to the oldest unanswered request, until its response starts."""
 
@@ -146,7 +152,17 @@ class HttpConnection(LimitedRequestHandler):
         if self._parked is not None:
             self._unpark(self._parked)
         self._end_exchange()
+        if self._half_closed is not None:
+            self._half_closed.cancel()
         super().connection_lost(exc)
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        transport = self.transport
+        if not isinstance(transport, FlowControl) or self._phase() is Phase.NONE:
+            return False
+        if self._half_closed is None:
+            self._half_closed = self._loop.create_task(serve_half_closed(transport, self._phase))
+        return True
 
     def data_received(self, data: bytes) -> None:
         if not self._scanning or not data:  # aiohttp passes no data to resume its parser
@@ -190,12 +206,30 @@ class HttpConnection(LimitedRequestHandler):
         self._unanswered -= 1
         if reset or not resp.keep_alive or self._unanswered < 0:
             self._scanning = False
+        if self._half_closed is not None and not self._messages:
+            self.close()
         return resp, reset
 
     def _process_keepalive(self) -> None:
         if self._parked is not None or self._running_write is not None:
             self._restart_idle_timeout()
         super()._process_keepalive()
+
+    def _phase(self) -> Phase:
+        """Returns the state of the oldest request after the end of the input, and fails that
+        request if its body is incomplete."""
+        request = self._current_request
+        if request is not None:
+            if not self._reading_paused:  # otherwise the parser may still hold the rest
+                fail_incomplete_body(request)
+            if self._payload_parser is not None:  # a WebSocket has its own closing handshake
+                return Phase.NONE
+            if request.writer.output_size:
+                return Phase.RESPONDING
+            return Phase.ACQUIRING if ACQUIRES in request else Phase.WAITING
+        if self._waiter is None or self._waiter.done():  # aiohttp is before or after a handler
+            return Phase.RESPONDING
+        return Phase.WAITING if self._parked or self._running_write else Phase.NONE
 
     # ---- requests ------------------------------------------------------------------------
 
@@ -231,6 +265,8 @@ class HttpConnection(LimitedRequestHandler):
         replay.write_to(transport)
         self._fast.served += 1
         self._restart_idle_timeout()
+        if self._half_closed is not None:  # this was the last request
+            transport.close()
         return True
 
     def _forward(self, data: bytes, head: RequestHead) -> Exchange:
@@ -340,10 +376,15 @@ class HttpConnection(LimitedRequestHandler):
 
 _INHERITED: Final = (
     "_close",
+    "_current_request",
     "_keepalive_timeout",
     "_loop",
+    "_messages",
     "_next_keepalive_close_time",
     "_paused",
+    "_payload_parser",
+    "_reading_paused",
+    "_waiter",
 )
 """The private attributes of aiohttp's protocol that `HttpConnection` uses."""
 _OVERRIDDEN: Final = (
@@ -351,6 +392,7 @@ _OVERRIDDEN: Final = (
     "connection_lost",
     "connection_made",
     "data_received",
+    "eof_received",
     "finish_response",
 )
 

@@ -17,6 +17,7 @@ from aiohttp.typedefs import Middleware
 from kvstore.base.listeners import ConnectionListener
 from kvstore.frontends.http.connection import FastPath, HttpConnection, aiohttp_mismatches
 from kvstore.frontends.http.fast_path import TracingMiddleware
+from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 
 __all__ = ("PORT", "HttpServer")
@@ -45,6 +46,12 @@ _LOG = logging.getLogger(__name__)
 _LOG.addFilter(_is_server_error)
 
 
+async def _share_large_body(_request: web.Request, response: web.StreamResponse) -> None:
+    """Keeps aiohttp from copying a large body behind its headers, once for each client."""
+    if (response.content_length or 0) > SMALL_BYTES:
+        response._send_headers_immediately = True
+
+
 class HttpServer:
     """Serves one application, and owns the sockets passed to `start`.
 
@@ -60,7 +67,7 @@ class HttpServer:
         app[PORT] = self._port = port
         samples = (each.sample for each in middlewares if isinstance(each, TracingMiddleware))
         self.fast_path = FastPath(port, next(samples, None))
-        app.on_response_prepare.append(self.fast_path.record)
+        app.on_response_prepare.extend((_share_large_body, self.fast_path.record))
         self._runner = web.AppRunner(
             app,
             shutdown_timeout=STOP_GRACE_S,
@@ -84,7 +91,7 @@ class HttpServer:
                 aiohttp.__version__,
                 ", ".join(mismatches),
             )
-        self._factory = partial(
+        make = partial(
             protocol,
             server,
             loop=asyncio.get_running_loop(),
@@ -96,6 +103,7 @@ class HttpServer:
             # Handlers decompress on demand with `kvstore.frontends.http.bodies`.
             auto_decompress=False,
         )
+        self._factory = lambda: FlowControl(make())
         return self._factory
 
     async def start(

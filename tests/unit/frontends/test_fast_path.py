@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,6 +18,8 @@ from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http import server
 from kvstore.frontends.http.auditing import audit_middleware
 from kvstore.frontends.http.connection import HttpConnection, aiohttp_mismatches
+from kvstore.frontends.http.replays import ReplayCache
+from kvstore.server.http import _EarlyConnection
 from kvstore.server.tracing.http_requests import tracing_middleware
 from kvstore.server.tracing.requests import Sampler
 from tests.fuzz.sockets import FakeSocket, settle
@@ -208,6 +211,20 @@ async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
+async def test_a_sweep_yields_to_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SWEEP_S", 0.001)
+    cache = ReplayCache()
+    for number in range(30_000):
+        replay: Any = SimpleNamespace(size=1, used=False)
+        cache.put((b"%d" % number, False, None), replay)
+    sizes = set()
+    while cache.size:
+        sizes.add(cache.size)
+        await asyncio.sleep(0)
+    assert len(sizes) > 1
+
+
+@on_loop
 async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_S", 0.05)
     async with serving_site() as site:
@@ -217,7 +234,8 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         while not (idle.closed and partial.closed):
             now = asyncio.get_running_loop().time()
             busy.feed(VALUE)
-            assert busy.closed or busy.protocol._next_keepalive_close_time >= now + 0.05
+            connection = busy.protocol.get_protocol()
+            assert busy.closed or connection._next_keepalive_close_time >= now + 0.05
             await asyncio.sleep(0)
         assert not any(sock.closed for sock in blocked)
         site.change()
@@ -368,3 +386,15 @@ async def test_a_disconnect_before_100_continue_is_not_logged(
         sock.close()
         await site.idle(sock)
     assert not [each for each in caplog.records if each.name == server.__name__]
+
+
+@on_loop
+async def test_a_half_close_before_the_server_is_ready() -> None:
+    async with serving_site() as site:
+        early = _EarlyConnection()
+        site.sockets.append(sock := FakeSocket(early))
+        sock.feed(VALUE)
+        assert early.eof_received()
+        early.hand_over(site._connect)
+        await until(lambda: sock.closed)
+        assert bodies(sock) == [b"1  None"]

@@ -74,6 +74,7 @@ class Http1BridgeStream(SendingStream):
         self._buffered_bytes = 0
         self._reading = True
         self._writing_paused = False
+        self._high_water = limits.SOCKET_BUFFER_BYTES
         self._closing = False
         connection.streams[stream_id] = self
         self._protocol: asyncio.Protocol | None = connect()
@@ -140,7 +141,7 @@ class Http1BridgeStream(SendingStream):
             self._connection.send_window_update(self._stream_id, increment)
 
     def _maybe_resume_writing(self) -> None:
-        if self._writing_paused and self._sender.queued <= limits.DRAIN_BYTES:
+        if self._writing_paused and self._sender.queued <= self._high_water // 4:
             self._writing_paused = False
             if self._protocol is not None:
                 self._protocol.resume_writing()
@@ -165,6 +166,12 @@ class Http1BridgeStream(SendingStream):
     def is_closing(self) -> bool:
         return self._closing
 
+    def set_write_buffer_limits(self, high: int) -> None:
+        self._high_water = high
+
+    def get_write_buffer_size(self) -> int:
+        return self._sender.queued
+
     def pause_reading(self) -> None:
         self._reading = False
 
@@ -177,13 +184,15 @@ class Http1BridgeStream(SendingStream):
     def writelines(self, parts: Sequence[bytes]) -> None:
         self.write(b"".join(parts))
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing:
             return
         self._response += data
         while self._response and not self._closing and self._parse_next():
             pass
-        if not self._writing_paused and self._sender.queued > limits.SOCKET_BUFFER_BYTES:
+        if self._sender.queued:
+            self._connection.mark_ready(self._stream_id, self)
+        if not self._writing_paused and self._sender.queued > self._high_water:
             self._writing_paused = True
             if self._protocol is not None:
                 self._protocol.pause_writing()

@@ -1,0 +1,253 @@
+"""Flow control for the responses of all HTTP listeners, and one memory budget for unsent ones.
+
+A large write is queued without a copy and passed on in chunks as the client reads, so clients that
+get the same body share it. A connection is *blocked* while it has unsent bytes.
+
+A response cannot be rejected once it has started, and holding back new requests would punish the
+clients that do read. Memory is therefore reclaimed by closing connections, in the order of a
+deadline that each one extends by reading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import termios
+from collections import Counter, deque
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any, Final, cast
+
+__all__ = ("RESPONSE_BUDGET", "SMALL_BYTES", "FlowControl", "ResponseBudget")
+
+BYTES_MAX: Final = 256 * 1024 * 1024
+"""Above this total, connections are closed at their deadline, and above twice this, before it."""
+SMALL_BYTES: Final = 64 * 1024
+"""Writes up to this size bypass the queue while the connection is not blocked."""
+CHUNK_BYTES: Final = 32 * 1024
+"""The most that is passed at once to a transport that copies it, such as TLS."""
+FIRST_BYTES: Final = 1024 * 1024
+ITERATION_BYTES: Final = 128 * 1024
+"""What a write sends immediately, and what each later event loop iteration sends."""
+SAMPLE_S: Final = 0.5
+"""The interval at which the progress of a blocked connection is measured."""
+BLOCKED_S: Final = 10.0
+"""The time until the deadline of a connection that has just become blocked."""
+READING_S: Final = 60.0
+"""The same for a client that has been seen reading. TCP reveals slow reading only in large
+steps."""
+
+Buffer = bytes | bytearray | memoryview
+
+
+class ResponseBudget:
+    """The memory that the blocked connections of this process keep in use."""
+
+    def __init__(self) -> None:
+        self.bytes = 0
+        self.closed = 0
+        """The number of connections that were closed to reclaim memory."""
+        self.blocked: dict[FlowControl, None] = {}
+        self._holders: Counter[int] = Counter()
+
+    def hold(self, body: Buffer) -> None:
+        """Charges a body, unless another connection holds it already."""
+        self.bytes += 0 if id(body) in self._holders else len(body)
+        self._holders[id(body)] += 1
+
+    def release(self, body: Buffer) -> None:
+        """Reverses one call of `hold`."""
+        self._holders[id(body)] -= 1
+        if not self._holders[id(body)]:
+            del self._holders[id(body)]
+            self.bytes -= len(body)
+
+    def enforce(self) -> None:
+        """Closes connections, earliest deadline first, while the total exceeds the hard limit."""
+        if self.bytes > 2 * BYTES_MAX:
+            # The last one is spared, so that a response of any size can be sent.
+            for connection in sorted(self.blocked, key=attrgetter("deadline"))[:-1]:
+                if self.bytes > 2 * BYTES_MAX:
+                    connection.evict()
+
+
+RESPONSE_BUDGET: Final = ResponseBudget()
+
+
+class FlowControl(asyncio.Transport, asyncio.Protocol):
+    """A protocol to the socket, TLS or HTTP/2 stream below, and a transport to HTTP above."""
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self._protocol = protocol
+        # Bound directly, as are the methods in `connection_made`, to save a call per request.
+        self.data_received = protocol.data_received  # type: ignore[method-assign]
+        self._queue: deque[memoryview] = deque()
+        self._held: list[Buffer] = []
+        self._buffered = 0
+        """The bytes in the lower transport's buffer that have been charged."""
+        self._full = self._closing = False
+        self._timer: asyncio.TimerHandle | None = None
+        """Set while the connection is blocked."""
+        self._written_early = 0
+        self.writes = 0
+        """The number of calls of `write`."""
+        self.deadline = 0.0
+        self.source: Buffer = b""
+        """Data from which the current handler generates its writes. It is charged with them."""
+
+    # Protocol interface, called by the lower transport.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        lower = self._lower = cast("asyncio.Transport", transport)
+        self._copies = not type(lower).__module__.startswith("uvloop")  # it keeps a reference
+        lower.set_write_buffer_limits(high=0)  # so that no unsent byte escapes the budget
+        self.get_extra_info = lower.get_extra_info  # type: ignore[method-assign]
+        self.is_closing = lower.is_closing  # type: ignore[method-assign]
+        self.pause_reading = lower.pause_reading  # type: ignore[method-assign]
+        self.resume_reading = lower.resume_reading  # type: ignore[method-assign]
+        self._protocol.connection_made(self)
+
+    def eof_received(self) -> bool:
+        self._lower.pause_reading()  # TLS reports the end of its input before the socket does
+        if not self._protocol.eof_received():
+            self.close()
+        return True
+
+    def pause_writing(self) -> None:
+        self._full = True
+        self._block()
+
+    def resume_writing(self) -> None:
+        self._full = False
+        asyncio.get_running_loop().call_soon(self._send, ITERATION_BYTES)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._release()
+        self._closing = True
+        self._protocol.connection_lost(error)
+
+    # Transport interface, called by HTTP.
+
+    def write(self, data: Buffer) -> None:
+        if self._closing:
+            return
+        self.writes += 1
+        if self._written_early:
+            data, self._written_early = memoryview(data)[self._written_early :], 0
+        if self._timer is None and len(data) <= SMALL_BYTES:
+            self._lower.write(data)
+            return
+        self._queue.append(memoryview(data))
+        if self._timer is None:
+            self._send(FIRST_BYTES)
+        else:
+            self._hold(self._queue[-1])
+            RESPONSE_BUDGET.enforce()
+
+    def write_ahead(self, start: bytes) -> None:
+        """Sends one more byte of `start`, with which the next `write` must begin, ahead of it."""
+        if self._written_early < len(start):
+            self._written_early += 1
+            self._lower.write(start[self._written_early - 1 : self._written_early])
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether there are unsent bytes."""
+        return self._timer is not None
+
+    def get_protocol(self) -> asyncio.Protocol:
+        return self._protocol
+
+    def close(self) -> None:
+        self._closing = True
+        if not self._queue:
+            self._lower.close()
+
+    def abort(self) -> None:
+        self._release()
+        self._closing = True
+        self._lower.abort()
+
+    def evict(self) -> None:
+        """Closes the connection to reclaim its memory."""
+        RESPONSE_BUDGET.closed += 1
+        self.abort()
+
+    # The queue.
+
+    def _send(self, size: int) -> None:
+        """Passes on about `size` bytes, and then blocks or unblocks the connection."""
+        queue, lower = self._queue, self._lower
+        step = CHUNK_BYTES if self._copies else size
+        while size > 0 and queue and not self._full and not lower.is_closing():
+            chunk, queue[0] = queue[0][:step], queue[0][step:]
+            size -= len(chunk)
+            lower.write(chunk)
+            if queue and not queue[0]:  # only now, so that the body is charged if the write blocks
+                queue.popleft()
+        if lower.is_closing() or self._full:
+            return
+        if queue:
+            self._block()
+            asyncio.get_running_loop().call_soon(self._send, ITERATION_BYTES)
+        elif self._timer is not None:
+            self._release()
+            self._protocol.resume_writing()
+            if self._closing:
+                lower.close()
+
+    def _block(self) -> None:
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(SAMPLE_S, self._sample, None)
+            self.deadline = max(self.deadline, loop.time() + BLOCKED_S)
+            RESPONSE_BUDGET.blocked[self] = None
+            for each in (memoryview(self.source), *self._queue):
+                self._hold(each)
+            self._protocol.pause_writing()
+        is_part_of_body = self._queue and not self._copies
+        self._charge_buffer(0 if is_part_of_body else self._lower.get_write_buffer_size())
+        RESPONSE_BUDGET.enforce()
+
+    def _hold(self, view: memoryview) -> None:
+        """Charges the whole body, because any part of it keeps it in memory."""
+        self._held.append(cast("Buffer", view.obj))
+        RESPONSE_BUDGET.hold(self._held[-1])
+
+    def _charge_buffer(self, size: int) -> None:
+        RESPONSE_BUDGET.bytes += size - self._buffered
+        self._buffered = size
+
+    def _release(self) -> None:
+        self._queue.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            del RESPONSE_BUDGET.blocked[self]
+            self._charge_buffer(0)
+            while self._held:
+                RESPONSE_BUDGET.release(self._held.pop())
+
+    def _sample(self, previous: object) -> None:
+        """Extends the deadline if the client has read something, and otherwise enforces it.
+
+        The first sample is not compared, because the client's kernel accepts data at first.
+        """
+        loop, lower = asyncio.get_running_loop(), self._lower
+        progress = sum(map(len, self._queue)), lower.get_write_buffer_size(), _kernel_queue(lower)
+        self._timer = loop.call_later(SAMPLE_S, self._sample, progress)
+        if previous not in (None, progress):
+            self.deadline = loop.time() + READING_S
+        elif loop.time() > self.deadline and RESPONSE_BUDGET.bytes > BYTES_MAX:
+            self.evict()
+
+
+def _kernel_queue(transport: asyncio.Transport) -> bytes:
+    """Returns the encoded length of the socket's send queue, if the system reports it.
+
+    The queue holds megabytes, and the socket becomes writable only when a third of it is free.
+    """
+    sock: Any = transport.get_extra_info("socket")
+    with suppress(OSError, ValueError, AttributeError):
+        return fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+    return b""
