@@ -31,12 +31,15 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
+from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.half_close import ACQUIRES
 from kvstore.security.settings import certificate_user
 
 __all__ = ("EtcdJsonApi",)
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
 _NOT_POST = EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
+_ACQUIRING_PATHS = ("lock/lock", "election/campaign")
 _COMMON_NAME_ERROR = "CommonName of client sending a request against gateway will be ignored and not used as expected\n"  # noqa: E501
 
 
@@ -98,6 +101,8 @@ class EtcdJsonApi(HttpApi):
             return await self._serve_websocket(request, route)
         if request.method != "POST":
             raise _NOT_POST
+        if path in _ACQUIRING_PATHS:
+            request[ACQUIRES] = True
         return await self._call(request, route)
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
@@ -114,7 +119,11 @@ class EtcdJsonApi(HttpApi):
             return web.Response(headers=OK_HEADERS, body=text.encode())
         response = web.StreamResponse(headers=OK_HEADERS)
         await response.prepare(request)
+        if isinstance(request.transport, FlowControl):
+            request.transport.source = result
         await _write(response, chunks(route.response, result))
+        if isinstance(request.transport, FlowControl):
+            request.transport.source = b""
         return response
 
     async def _stream(

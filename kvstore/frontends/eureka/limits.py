@@ -38,7 +38,7 @@ CACHED_LISTS_MAX: Final = 4
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""
 CHUNK_BYTES: Final = 256 * 1024
-"""Size of each write to a connection."""
+"""Larger lists are not copied for the HTTP fast path."""
 READY_WAIT_S: Final = 3.0
 """How long a request waits for a starting member to load the registry."""
 

@@ -32,18 +32,18 @@ class ReadEndpoints:
 
     async def all_applications(self, req: EurekaRequest) -> web.StreamResponse:
         """GET apps"""
-        return await _respond(req, await self._lists.all_applications(req.variant))
+        return _respond(req, await self._lists.all_applications(req.variant))
 
     async def delta(self, req: EurekaRequest) -> web.StreamResponse:
         """GET apps/delta"""
-        return await _respond(req, await self._lists.delta(req.variant))
+        return _respond(req, await self._lists.delta(req.variant))
 
     async def application(self, req: EurekaRequest, app: str) -> web.StreamResponse:
         """GET apps/APP"""
         body = await self._lists.application(app, req.variant)
         if body is None:
             raise ApiError(HTTPStatus.NOT_FOUND, f"application {app.upper()} not found")
-        return await _respond(req, body)
+        return _respond(req, body)
 
     async def instance(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
         """GET apps/APP/ID"""
@@ -72,17 +72,17 @@ class ReadEndpoints:
             body = start + form.instance(to_eureka(entry.instance)) + end
             body = gzip_body(body) if gzip else body
             self._cache.put(key, body, len(body), (dependency,))
-        return await _respond(req, ListBody(body, self._cache.validator(key, body)))
+        return _respond(req, ListBody(body, self._cache.validator(key, body)))
 
     async def at_vip(
         self, req: EurekaRequest, vip: str, *, secure: bool = False
     ) -> web.StreamResponse:
         """GET vips/VIP, or GET svips/VIP if `secure` is set"""
-        return await _respond(req, await self._lists.at_address(vip, req.variant, secure=secure))
+        return _respond(req, await self._lists.at_address(vip, req.variant, secure=secure))
 
 
-async def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
+def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
     """Builds the response for a body that is already in the client's format and encoding."""
     form, gzip, _ = req.variant
     offer(req.request, body.is_current)
-    return await respond(req.request, form, body.data, gzip=gzip)
+    return respond(form, body.data, gzip=gzip)

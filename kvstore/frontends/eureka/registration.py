@@ -192,7 +192,7 @@ async def _conflict(req: EurekaRequest, instance: Instance) -> web.StreamRespons
     form = req.variant.form
     start, end = form.instance_envelope
     body = start + form.instance(to_eureka(instance)) + end
-    response = await respond(req.request, form, body)
+    response = respond(form, body)
     response.set_status(HTTPStatus.CONFLICT)
     return response
 

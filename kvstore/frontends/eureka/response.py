@@ -11,7 +11,6 @@ from typing import Final
 from aiohttp import web
 
 from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, Code, EtcdError
-from kvstore.frontends.eureka import limits
 from kvstore.frontends.eureka.formats import JSON, OutputFormat
 from kvstore.frontends.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
@@ -97,20 +96,9 @@ def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
     return web.Response(status=status)
 
 
-async def respond(
-    request: web.Request, form: OutputFormat, body: bytes | bytearray, *, gzip: bool = False
-) -> web.StreamResponse:
-    """Builds a response, streaming a large body in chunks."""
+def respond(form: OutputFormat, body: bytes | bytearray, *, gzip: bool = False) -> web.Response:
+    """Builds a response with a body in the given format."""
     headers = {"Content-Type": form.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"
-    if len(body) <= limits.CHUNK_BYTES or request.method == "HEAD":
-        return web.Response(body=body, headers=headers)
-    response = web.StreamResponse(headers=headers)
-    response.content_length = len(body)
-    await response.prepare(request)
-    view = memoryview(body)
-    for start in range(0, len(body), limits.CHUNK_BYTES):
-        await response.write(view[start : start + limits.CHUNK_BYTES])
-    await response.write_eof()
-    return response
+    return web.Response(body=body, headers=headers)
