@@ -244,6 +244,7 @@ def test_a_large_response_over_http2(member: Member, window: int) -> None:
                     client.acknowledge_received_data(len(event.data), 1)
     lines = [json.loads(line)["result"] for line in body.splitlines()]
     assert sum(len(each.get("events", ())) for each in lines) >= 8
+    member.call("client", "POST /v3/kv/deleterange", {"key": b64("h2/"), "range_end": b64("h20")})
 
 
 @pytest.mark.slow
