@@ -120,7 +120,7 @@ resolve it to one that the check treats differently. With `BASE` and a rule for 
 template or regular expression makes every `//`, `%2F` and `%5C` ambiguous.
 
 A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
-has a route that matches on paths and needs no API key.
+has a route that matches or rewrites paths and needs no API key.
 
 Upgrade all members before you set the type, because older ones ignore it and do not store it.
 

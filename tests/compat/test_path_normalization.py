@@ -176,6 +176,23 @@ def test_routes_decode_only_their_own_host(site: Site) -> None:
     assert received(port, "/projects/..%2Fadmin", "git.shop.test") == 403
 
 
+@pytest.mark.parametrize(
+    ("rewrite", "expected"),
+    [
+        ({"uri": "/public/"}, ["/public/a%2Fb", 403]),
+        ({"uriRegexRewrite": {"match": "^/", "rewrite": "/public/"}}, ["/public/a%2Fb", 403]),
+        ({"authority": "other.test"}, ["/a%2Fb", "/..%2Fadmin"]),
+    ],
+)
+def test_a_path_cannot_escape_from_a_rewritten_prefix(
+    site: Site, rewrite: Any, expected: list[str | int]
+) -> None:
+    http = [{"rewrite": rewrite, "route": [{"destination": {"host": "payment"}}]}]
+    spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": http}
+    site.apply(resource("VirtualService", "public", spec, open="true"))
+    assert [received(site.gateway.port, each) for each in ("/a%2Fb", "/..%2Fadmin")] == expected
+
+
 def test_the_decoded_path_selects_the_route_and_its_checks(site: Site) -> None:
     port = site.gateway.port
     site.apply(*split("shop.test", open="false", key_parameter="key"))

@@ -137,9 +137,7 @@ class GatewayRoutes:
             if mode is PathNormalization.DEFAULT:
                 normalize_route(found)
             yield found
-        elif any(
-            it.paths and it.route.route and not it.requires_key(self._is_open) for it in entries
-        ):
+        elif any(it.confines_paths and not it.requires_key(self._is_open) for it in entries):
             yield _ambiguous(ambiguous_paths(()))
 
     def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
@@ -232,6 +230,15 @@ class RouteEntry(NamedTuple):
     def paths(self) -> list[StringMatch]:
         """The patterns that this route compares paths with."""
         return [pattern for each in self.route.match for pattern in each.paths]
+
+    @property
+    def confines_paths(self) -> bool:
+        """Whether this route may expose only some paths of its backend, by a match or a rewrite."""
+        rewrite = self.route.rewrite
+        return bool(
+            self.route.route
+            and (self.paths or (rewrite and (rewrite.uri or rewrite.uri_regex_rewrite)))
+        )
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
