@@ -114,10 +114,13 @@ The default is `BASE`, but `DECODE_AND_MERGE_SLASHES` where a check depends on t
 * at a gateway, for a host whose routes match on paths and differ in API key requirements, rate
   limits, body limits or token claims, or reject some paths with a 4xx `directResponse`.
 
-Unlike in Istio, a weaker type cannot bypass a check. A path gets 403 if an application could
-resolve it to one that the check treats differently. With `BASE` and a rule for `/files/*`,
+Unlike in Istio, a weaker type cannot bypass a check. A path gets 403 if the strictest type could
+change it to one that the check treats differently. With `BASE` and a rule for `/files/*`,
 `/files/a%2Fb` is forwarded unchanged, but `/files%2Fa` and `/a/..%2Ffiles/b` are denied. A suffix,
 template or regular expression makes every `//`, `%2F` and `%5C` ambiguous.
+
+No type changes case or removes path parameters. If an application reads `/Files/a` or `/files;x/a`
+as `/files/a`, list the allowed paths instead of the denied ones.
 
 A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
 has a route that matches or rewrites paths and needs no API key.
