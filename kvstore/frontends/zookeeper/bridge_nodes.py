@@ -40,8 +40,8 @@ class BridgeContext(NamedTuple):
         return await self.tree.read(lambda view: {path: view.get(path) for path in paths})
 
     async def children(self, path: str) -> list[str]:
-        """Lists the paths of a node's children."""
-        return await self.tree.scan(lambda tree: _children(tree, path))
+        """Lists the paths of a node's children, even if the node itself is missing."""
+        return [f"{path}/{name}" for name in await self.tree.scan(lambda tree: tree.children(path))]
 
     async def first_leaf(self, path: str) -> str:
         """Returns the first node without children at or below a path."""

@@ -96,7 +96,7 @@ class Publisher:
         self._dirty_names: set[InstanceName] = set()
         self._dirty_paths: set[str] = set()
         self._dirty_directories: set[str] = set()
-        """The directories that have come into use, and may contain clients' nodes."""
+        """The directories that have changed or come into use, whose nodes must be checked."""
         self._dotted_names: dict[str, ServiceName | None] = {}
         """The names with a dot that `default` instances ask for, and their owners at that time."""
         self._services: dict[ServiceName, _HealthyInstances] = {}
@@ -124,6 +124,9 @@ class Publisher:
                 continue
             if path.startswith(self._base) and path.count("/") == self._base.count("/") + 1:
                 self._dirty_paths.add(path)
+                self.wakeup.set()
+            elif parent_of(path) == parent_of(self._base):
+                self._dirty_directories.add(path)
                 self.wakeup.set()
             if kind == EventType.DELETED and self._rejected:
                 below = [each for each in self._rejected if each.startswith(f"{path}/")]
@@ -246,10 +249,11 @@ class Publisher:
             if changes and changes[0] in operations:
                 continue  # Several instances are blocked by one directory.
             changes = changes or _operations(path, nodes[path], data)
-            if not changes:
+            parents = [each for each in _ancestors(path) if each in missing]
+            # After a write through the etcd API, a node can outlive its directory.
+            if not (changes or (data and parents)):
                 self._rejected.discard(path)
                 continue
-            parents = [each for each in _ancestors(path) if each in missing]
             missing.difference_update(parents)
             # With an open ACL, any client could register instances below a protected path.
             nearest = [node for each in ("/", *_ancestors(path)) if (node := nodes[each])][-1]

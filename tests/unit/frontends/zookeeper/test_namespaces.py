@@ -17,7 +17,7 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import Create, Delete, SetData
+from kvstore.store.statemachine.znodes import Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
 from tests.support import zookeeper_frames as zk
 from tests.support.discovery_nodes import curator
@@ -59,6 +59,11 @@ async def lists(member: Member, directory: str, expected: dict[str, str]) -> Non
 async def grant(member: Member, prefix: bytes, kind: str = "READWRITE") -> None:
     perm = {"key": prefix, "range_end": prefix[:-1] + b"0", "permType": kind}
     await change(member.node, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm)
+
+
+async def put_key(member: Member, key: bytes, value: bytes) -> None:
+    request = PutRequest(key=key, value=value)
+    await member.node.submit(CommandKind.PUT, request.SerializeToString(), MEMBER)
 
 
 @asynccontextmanager
@@ -191,8 +196,7 @@ async def test_changes_that_bypass_the_port_are_undone(
         ):
             await member.write(*operations)
             await lists(member, directory, expected)
-        put = PutRequest(key=Keys(PREFIX).node(path), value=FORGED_DATA)
-        await member.node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+        await put_key(member, Keys(PREFIX).node(path), FORGED_DATA)
         await lists(member, directory, expected)
 
 
@@ -206,4 +210,19 @@ async def test_earlier_nodes_stay_until_the_service_is_published(tmp_path: Path)
         await member.register(web("prod"))
         await lists(member, directory, {"web-1": REAL})
         await member.create(f"{directory}/late", b"{}")
+        await lists(member, directory, {"web-1": REAL})
+
+
+@on_leaping_loop
+async def test_the_directory_returns_after_an_uncounted_node_is_removed(tmp_path: Path) -> None:
+    """Deleting a node from the etcd API lowers the child count, so the container looks empty."""
+    async with secured(tmp_path) as (member, _):
+        directory = "/services/web.prod"
+        await member.register(web("prod"))
+        await lists(member, directory, {"web-1": REAL})
+        await put_key(member, Keys(PREFIX).node(f"{directory}/more"), FORGED_DATA)
+        await lists(member, directory, {"web-1": REAL})
+        await member.settle()
+        await member.tree.write([Reap(directory)])
+        await until(lambda: member.tree.read(lambda tree: tree.get(directory)))
         await lists(member, directory, {"web-1": REAL})
