@@ -6,7 +6,10 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from kvstore.model.zookeeper import DUBBO_PATH
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.statemachine import MEMBER, CommandKind
 from kvstore.store.statemachine.znodes import PUBLISHED_ACL, PUBLISHED_VERSION, TreeView, Znode
+from kvstore.store.statemachine.znodes.paths import Keys
 
 if TYPE_CHECKING:
     from kvstore.frontends.zookeeper.bridge_access import BridgeAccess
@@ -43,10 +46,15 @@ class BridgeContext(NamedTuple):
         """Lists the paths of a node's children, even if the node itself is missing."""
         return [f"{path}/{name}" for name in await self.tree.scan(lambda tree: tree.children(path))]
 
-    async def first_leaf(self, path: str) -> str:
-        """Returns the first node without children at or below a path."""
+    async def deletable_leaf(self, path: str) -> str:
+        """Returns the first node without children at or below a path, and resets its counters.
+
+        Keys from the etcd API that are not valid nodes would otherwise prevent its deletion.
+        """
         while children := await self.children(path):
             path = children[0]
+        request = DeleteRangeRequest(key=Keys(self.tree.prefix).counters(path))
+        await self.node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
         return path
 
     async def instance_paths(self, *, dubbo: bool) -> list[str]:

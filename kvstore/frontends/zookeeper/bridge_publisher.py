@@ -293,15 +293,16 @@ class Publisher:
         if not ((data or service in self._services) and self._ownership.is_reserved(path)):
             return []
         self._retry([path])
-        if node is not None and node.stat.num_children:
-            return [Delete(await self._context.first_leaf(path))]
+        if is_blocked:
+            path, node, data = directory, parent, None
+        assert node is not None
+        if node.stat.num_children:
+            return [Delete(await self._context.deletable_leaf(path))]
         _LOG.warning(
             "deleting ZooKeeper node %.300r, because not every user that can write nodes may "
             "register its service",
-            path if node else directory,
+            path,
         )
-        if node is None:
-            return [Delete(directory)]
         return [Delete(path, node.stat.version), *_operations(path, None, data)]
 
     def _retry(self, paths: list[str]) -> None:

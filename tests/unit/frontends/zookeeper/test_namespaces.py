@@ -17,15 +17,22 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import Create, Delete, Reap, SetData
+from kvstore.store.statemachine.znodes import OPEN_ACL, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.records import (
+    EPHEMERAL,
+    Counters,
+    NodeRecord,
+    counters_value,
+    node_value,
+)
 from tests.support import zookeeper_frames as zk
 from tests.support.discovery_nodes import curator
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.frontends.zookeeper.sessions import FakeClient
 from tests.unit.frontends.zookeeper.test_bridge import PREFIX, Member, members
 from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 REAL, FORGED = "10.0.0.2", "10.0.0.66"
 FORGED_DATA = curator(address=FORGED)
@@ -226,3 +233,25 @@ async def test_the_directory_returns_after_an_uncounted_node_is_removed(tmp_path
         await member.tree.write([Reap(directory)])
         await until(lambda: member.tree.read(lambda tree: tree.get(directory)))
         await lists(member, directory, {"web-1": REAL})
+
+
+@SERVICES
+@pytest.mark.parametrize("obstacle", ["invalid child", "ephemeral directory"])
+@on_loop
+async def test_keys_from_the_etcd_api_cannot_pin_a_forged_node(
+    tmp_path: Path, namespace: str, directory: str, obstacle: str
+) -> None:
+    async with secured(tmp_path) as (member, _):
+        keys, path = Keys(PREFIX), f"{directory}/web-1"
+        expected = {"web-1": REAL, "web-2": REAL}
+        await asyncio.gather(*[member.register(web(namespace, id_)) for id_ in expected])
+        await lists(member, directory, expected)
+        if obstacle == "invalid child":
+            await put_key(member, keys.descendants(path) + b"\x01", b"")
+            await put_key(member, keys.counters(path), counters_value(Counters(1, 1, 1)))
+        else:
+            record = NodeRecord(b"", OPEN_ACL, 1, 1)
+            record.kind, record.owner = EPHEMERAL, 5
+            await put_key(member, keys.node(directory), node_value(record, 1))
+        await put_key(member, keys.node(path), FORGED_DATA)
+        await lists(member, directory, expected)
