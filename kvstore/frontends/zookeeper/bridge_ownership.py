@@ -10,6 +10,7 @@ older member. The log therefore needs no knowledge of the registry.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from kvstore.frontends.zookeeper.bridge_nodes import BridgeContext, is_imported
@@ -59,7 +60,7 @@ class Ownership:
         if service.namespace != DEFAULT_NAMESPACE:
             return True
         name = InstanceName(*service, id_of(id_))
-        return self._is_published(self._catalog.entry(name), directory) and bool(
+        return self._directory(self._catalog.entry(name)) == directory and bool(
             self._access().denied_writer(name)
         )
 
@@ -70,20 +71,24 @@ class Ownership:
 
     def forbids(self, user: str, operations: Iterable[Operation]) -> bool:
         """Returns whether a user's write must be denied. Without a catalog, it fails closed."""
+        # A multi can have thousands of operations for one large service.
+        directories = cache(self._directories)
         return any(
-            not self._catalog.ready or self._forbids(user, operation)
+            not self._catalog.ready or self._forbids(user, operation, directories)
             for operation in operations
             if operation.path.startswith(self._base)
         )
 
-    def _forbids(self, user: str, operation: Operation) -> bool:
+    def _forbids(
+        self, user: str, operation: Operation, directories: Callable[[ServiceName], set[str | None]]
+    ) -> bool:
         directory, _, id_ = operation.path.removeprefix(self._base).partition("/")
         service = self._service(directory)
         outsiders = self._access().outsiders(service)
         if not outsiders or not isinstance(operation, Create | Delete | SetAcl):
             return False
         is_namespaced = service.namespace != DEFAULT_NAMESPACE
-        in_use = any(self._is_published(each, directory) for each in self._catalog.entries(service))
+        in_use = directory in directories(service)
         if id_ and self.is_reserved(operation.path):
             # Clients' nodes from before the namespace existed can be removed.
             return in_use or isinstance(operation, Create)
@@ -100,16 +105,19 @@ class Ownership:
     def _service(self, directory: str) -> ServiceName:
         return self.namespaced(directory) or ServiceName(DEFAULT_NAMESPACE, label_of(directory))
 
-    def _is_published(self, entry: CatalogEntry | None, directory: str) -> bool:
-        """Returns whether an instance has its node in a directory whenever it is routable.
+    def _directories(self, service: ServiceName) -> set[str | None]:
+        return {self._directory(each) for each in self._catalog.entries(service)}
+
+    def _directory(self, entry: CatalogEntry | None) -> str | None:
+        """Returns the directory in which an instance has its node whenever it is routable.
 
         An imported copy does not count, because its application must be able to take over.
         """
         if entry is None or entry.instance is None or self._has_node(entry):
-            return False
-        if entry.name.namespace != DEFAULT_NAMESPACE:
-            return True
-        return not is_imported(entry) and self.names(entry.instance)[0] == directory
+            return None
+        if entry.name.namespace == DEFAULT_NAMESPACE and is_imported(entry):
+            return None
+        return self.names(entry.instance)[0]
 
     def names(self, instance: Instance) -> tuple[str, str]:
         """Returns the names of the directory and the node in which an instance is published."""

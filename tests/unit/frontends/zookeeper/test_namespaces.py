@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -255,3 +256,15 @@ async def test_keys_from_the_etcd_api_cannot_pin_a_forged_node(
             await put_key(member, keys.node(directory), node_value(record, 1))
         await put_key(member, keys.node(path), FORGED_DATA)
         await lists(member, directory, expected)
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_multi_examines_the_instances_of_a_service_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as (member, client):
+        await member.register(web("default", extra={"imported_from": "zookeeper"}))
+        await member.settle()
+        request = zk.multi([zk.delete(f"/services/web{'-' * n}/{n}") for n in range(50)])
+        with patch.object(member.catalog, "entries", wraps=member.catalog.entries) as entries:
+            assert not (await client.call(request)).error
+        assert entries.call_count == 1
