@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -17,15 +18,22 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import Create, Delete, SetData
+from kvstore.store.statemachine.znodes import OPEN_ACL, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.records import (
+    EPHEMERAL,
+    Counters,
+    NodeRecord,
+    counters_value,
+    node_value,
+)
 from tests.support import zookeeper_frames as zk
 from tests.support.discovery_nodes import curator
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.frontends.zookeeper.sessions import FakeClient
 from tests.unit.frontends.zookeeper.test_bridge import PREFIX, Member, members
 from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 REAL, FORGED = "10.0.0.2", "10.0.0.66"
 FORGED_DATA = curator(address=FORGED)
@@ -59,6 +67,11 @@ async def lists(member: Member, directory: str, expected: dict[str, str]) -> Non
 async def grant(member: Member, prefix: bytes, kind: str = "READWRITE") -> None:
     perm = {"key": prefix, "range_end": prefix[:-1] + b"0", "permType": kind}
     await change(member.node, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm)
+
+
+async def put_key(member: Member, key: bytes, value: bytes) -> None:
+    request = PutRequest(key=key, value=value)
+    await member.node.submit(CommandKind.PUT, request.SerializeToString(), MEMBER)
 
 
 @asynccontextmanager
@@ -191,8 +204,7 @@ async def test_changes_that_bypass_the_port_are_undone(
         ):
             await member.write(*operations)
             await lists(member, directory, expected)
-        put = PutRequest(key=Keys(PREFIX).node(path), value=FORGED_DATA)
-        await member.node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+        await put_key(member, Keys(PREFIX).node(path), FORGED_DATA)
         await lists(member, directory, expected)
 
 
@@ -207,3 +219,52 @@ async def test_earlier_nodes_stay_until_the_service_is_published(tmp_path: Path)
         await lists(member, directory, {"web-1": REAL})
         await member.create(f"{directory}/late", b"{}")
         await lists(member, directory, {"web-1": REAL})
+
+
+@on_leaping_loop
+async def test_the_directory_returns_after_an_uncounted_node_is_removed(tmp_path: Path) -> None:
+    """Deleting a node from the etcd API lowers the child count, so the container looks empty."""
+    async with secured(tmp_path) as (member, _):
+        directory = "/services/web.prod"
+        await member.register(web("prod"))
+        await lists(member, directory, {"web-1": REAL})
+        await put_key(member, Keys(PREFIX).node(f"{directory}/more"), FORGED_DATA)
+        await lists(member, directory, {"web-1": REAL})
+        await member.settle()
+        await member.tree.write([Reap(directory)])
+        await until(lambda: member.tree.read(lambda tree: tree.get(directory)))
+        await lists(member, directory, {"web-1": REAL})
+
+
+@SERVICES
+@pytest.mark.parametrize("obstacle", ["invalid child", "ephemeral directory"])
+@on_loop
+async def test_keys_from_the_etcd_api_cannot_pin_a_forged_node(
+    tmp_path: Path, namespace: str, directory: str, obstacle: str
+) -> None:
+    async with secured(tmp_path) as (member, _):
+        keys, path = Keys(PREFIX), f"{directory}/web-1"
+        expected = {"web-1": REAL, "web-2": REAL}
+        await asyncio.gather(*[member.register(web(namespace, id_)) for id_ in expected])
+        await lists(member, directory, expected)
+        if obstacle == "invalid child":
+            await put_key(member, keys.descendants(path) + b"\x01", b"")
+            await put_key(member, keys.counters(path), counters_value(Counters(1, 1, 1)))
+        else:
+            record = NodeRecord(b"", OPEN_ACL, 1, 1)
+            record.kind, record.owner = EPHEMERAL, 5
+            await put_key(member, keys.node(directory), node_value(record, 1))
+        await put_key(member, keys.node(path), FORGED_DATA)
+        await lists(member, directory, expected)
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_multi_examines_the_instances_of_a_service_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as (member, client):
+        await member.register(web("default", extra={"imported_from": "zookeeper"}))
+        await member.settle()
+        request = zk.multi([zk.delete(f"/services/web{'-' * n}/{n}") for n in range(50)])
+        with patch.object(member.catalog, "entries", wraps=member.catalog.entries) as entries:
+            assert not (await client.call(request)).error
+        assert entries.call_count == 1
