@@ -26,8 +26,8 @@ from typing import NoReturn
 
 import dns.message
 import dns.query
-from call import Traffic
 
+from examples.demo.call import Traffic
 from kvstore.client import Client
 from kvstore.client.registry import Health, Selection
 
@@ -167,7 +167,7 @@ def stop_process(process: subprocess.Popen[bytes]) -> None:
             process.wait()
 
 
-def run_steps(demo: Demo) -> None:
+def run_steps(demo: Demo, *, quick: bool) -> None:
     """Runs the steps of the demo."""
     title("Three applications, each started and registered by an agent")
     python = ("python", sys.executable, str(HERE / "greet.py"), "PORT")
@@ -197,7 +197,8 @@ def run_steps(demo: Demo) -> None:
         wait_until("the failure to be detected", lambda: "python" not in present())
         demo.kvstore("service", "get", SERVICE)
         demo.look_up()
-        wait_until("the instance to be removed", lambda: "python" not in every_id(client))
+        if not quick:
+            wait_until("the instance to be removed", lambda: "python" not in every_id(client))
 
         title("The Python application is restarted")
         demo.start_agent(*python)
@@ -251,6 +252,7 @@ def main() -> None:
     )
     parser.add_argument("--base-port", type=int, help="first port of the cluster")
     parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
+    parser.add_argument("--quick", action="store_true", help="skip the wait for the grace period")
     options = parser.parse_args()
     if shutil.which("perl") is None:
         sys.exit("the demo requires perl")
@@ -275,7 +277,7 @@ def run(demo: Demo, options: argparse.Namespace) -> None:
     else:
         demo.start_cluster(options.base_port)
     show(f"endpoints {demo.endpoints}")
-    run_steps(demo)
+    run_steps(demo, quick=options.quick)
 
 
 if __name__ == "__main__":

@@ -21,8 +21,15 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from demo import Demo, end, free_port, say, somewhere, title, wait_until
-
+from examples.demo.demo import (
+    Demo,
+    free_port,
+    show,
+    stop_process,
+    title,
+    wait_until,
+    working_directory,
+)
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
@@ -48,7 +55,7 @@ class GatewayDemo(Demo):
         version, port = VERSIONS[id], self._ports[id]
         arguments = [*("agent", "run", "--service", "payment", "--id", id, "--version", version)]
         arguments += ["--port", port, "--check", "tcp", "--check-interval", "1s"]
-        say(f"$ kvstore {' '.join(arguments)} -- python payment.py {port} {version} &")
+        show(f"$ kvstore {' '.join(arguments)} -- python payment.py {port} {version} &")
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")
         program = (sys.executable, str(HERE / "payment.py"), port, version)
         self.agents[id] = self.spawn(id, *arguments, *more, "--", *program)
@@ -58,7 +65,7 @@ class GatewayDemo(Demo):
         port = free_port()
         self.gateways.append(port)
         arguments = ("gateway", "run", "--listen", f"127.0.0.1:{port}")
-        say(f"$ kvstore {' '.join(arguments)} &")
+        show(f"$ kvstore {' '.join(arguments)} &")
         name = f"gateway-{port}"
         self.agents[name] = self.spawn(name, *arguments, f"--endpoints={self.endpoints}")
 
@@ -99,7 +106,7 @@ class Calls:
     def show(self) -> None:
         """Prints the responses since the last call."""
         seen, self._responses = self._responses, Counter()
-        say(f"  {time.strftime('%H:%M:%S')}  {format_counts(seen)}")
+        show(f"  {time.strftime('%H:%M:%S')}  {format_counts(seen)}")
 
 
 def format_counts(responses: Counter[str]) -> str:
@@ -122,8 +129,8 @@ def run_steps(demo: GatewayDemo) -> None:
         wait_until("the gateways to start", lambda: are_up("gateway", 2))
 
         title("A request without an API key is rejected")
-        say(f"$ curl -H 'host: {HOST}' http://127.0.0.1:{demo.gateways[0]}/")
-        say(f"  {demo.call()}")
+        show(f"$ curl -H 'host: {HOST}' http://127.0.0.1:{demo.gateways[0]}/")
+        show(f"  {demo.call()}")
 
         title(
             f"alice gets an API key with a quota of {QUOTA} requests per day, and sends "
@@ -133,7 +140,7 @@ def run_steps(demo: GatewayDemo) -> None:
         key = json.loads(demo.kvstore("gateway", "key", "create", "alice", "--plan=gold", "-wjson"))
         responses = Counter(demo.call(key["key"]) for _ in range(QUOTA + 10))
         for text, count in sorted(responses.items()):
-            say(f"  {count} × {text}")
+            show(f"  {count} × {text}")
 
         title("Her plan becomes unlimited, and a canary sends 10 percent of requests to version 2")
         demo.kvstore("gateway", "plan", "set", "gold", "--unlimited")
@@ -141,12 +148,12 @@ def run_steps(demo: GatewayDemo) -> None:
         calls = Calls(demo, key["key"])
         time.sleep(2)
         calls.show()
-        say(f"  with `x-user: beta`: {demo.call(key['key'], x_user='beta')}")
+        show(f"  with `x-user: beta`: {demo.call(key['key'], x_user='beta')}")
 
         title("A rolling restart, without failed requests")
         for id in itertools.islice(VERSIONS, 2):
-            say(f"  stopping {id}")
-            end(demo.agents[id])
+            show(f"  stopping {id}")
+            stop_process(demo.agents[id])
             calls.show()
             demo.start_payment(id)
             wait_until(f"{id} to restart", lambda: are_up("payment", len(VERSIONS)))
@@ -156,7 +163,7 @@ def run_steps(demo: GatewayDemo) -> None:
         demo.kvstore("mesh", "apply", "-f", "maintenance.yaml")
         time.sleep(0.5)
         calls.stop()
-        say(f"  {demo.call(key['key'])}")
+        show(f"  {demo.call(key['key'])}")
 
         title("Usage per API client")
         demo.kvstore("gateway", "usage")
@@ -164,6 +171,7 @@ def run_steps(demo: GatewayDemo) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--base-port", type=int, help="first port of the cluster")
     parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
     options = parser.parse_args()
     try:
@@ -171,14 +179,14 @@ def main() -> None:
     except StartError as error:
         sys.exit(error.message)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with somewhere(options.directory) as directory:
+    with working_directory(options.directory) as directory:
         os.chdir(HERE)
         try:
             with contextlib.ExitStack() as stack:
                 demo = GatewayDemo(directory.resolve(), stack)
                 title("A local three-member cluster")
-                demo.start_cluster(None)
-                say(f"endpoints {demo.endpoints}")
+                demo.start_cluster(options.base_port)
+                show(f"endpoints {demo.endpoints}")
                 try:
                     run_steps(demo)
                 finally:
@@ -186,8 +194,8 @@ def main() -> None:
                     for agent in demo.agents.values():
                         agent.terminate()
         except KeyboardInterrupt:
-            say("interrupted")
-        say("all processes have been stopped")
+            show("interrupted")
+        show("all processes have been stopped")
 
 
 if __name__ == "__main__":

@@ -24,8 +24,7 @@ import urllib.request
 from collections import Counter
 from pathlib import Path
 
-from demo import Demo, fail, free_port, say, somewhere, title, wait_until
-
+from examples.demo.demo import Demo, fail, free_port, show, title, wait_until, working_directory
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
@@ -76,7 +75,7 @@ class Mesh(Demo):
         port = free_port()
         arguments = [*("agent", "run", "--service", service, "--id", id, "--port", str(port))]
         arguments += ["--version", version, "--mesh", *(("--upstreams", calls) if calls else ())]
-        say(f"$ kvstore {' '.join(arguments)} -- {Path(program[0]).name} {program[1]} &")
+        show(f"$ kvstore {' '.join(arguments)} -- {Path(program[0]).name} {program[1]} &")
         # Listen on loopback only.
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")
         command = (program[0], str(HERE / program[1]))
@@ -116,7 +115,7 @@ class Calls:
             time.sleep(1)
             seen, self._responses = self._responses, Counter()
             summary = ", ".join(f"{count} × {text}" for text, count in sorted(seen.items()))
-            say(f"  {time.strftime('%H:%M:%S')}  {summary}")
+            show(f"  {time.strftime('%H:%M:%S')}  {summary}")
 
 
 def run_steps(mesh: Mesh, *, quick: bool) -> None:
@@ -162,9 +161,9 @@ def run_steps(mesh: Mesh, *, quick: bool) -> None:
             return 0 if found is None else found.version
 
         before = count()
-        say(f"  certificates issued to order: {before}")
+        show(f"  certificates issued to order: {before}")
         wait_until("a new certificate", lambda: count() > before)
-        say(f"  certificates issued to order: {count()}")
+        show(f"  certificates issued to order: {count()}")
         calls.show(2)
         calls.stop()
 
@@ -182,14 +181,14 @@ def main() -> None:
     except StartError as error:
         sys.exit(error.message)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with somewhere(options.directory) as directory:
+    with working_directory(options.directory) as directory:
         os.chdir(HERE)
         try:
             with contextlib.ExitStack() as stack:
                 mesh = Mesh(directory.resolve(), stack)
                 title("A local single-member cluster")
                 mesh.start_member()
-                say(f"endpoints {mesh.endpoints}")
+                show(f"endpoints {mesh.endpoints}")
                 try:
                     run_steps(mesh, quick=options.quick)
                 finally:
@@ -197,8 +196,8 @@ def main() -> None:
                     for agent in mesh.agents.values():
                         agent.terminate()
         except KeyboardInterrupt:
-            say("interrupted")
-        say("all processes have been stopped")
+            show("interrupted")
+        show("all processes have been stopped")
 
 
 if __name__ == "__main__":
