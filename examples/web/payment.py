@@ -8,7 +8,7 @@ from flask import Flask, request
 from kvstore.integrations.wsgi import RegistrationMiddleware
 
 app = Flask(__name__)
-app.wsgi_app = RegistrationMiddleware(app.wsgi_app, service="payment")
+app.wsgi_app = RegistrationMiddleware(app.wsgi_app, service="payment")  # type: ignore[method-assign]
 
 
 @app.get("/quote/<int:amount>")

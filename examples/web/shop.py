@@ -31,4 +31,4 @@ app.add_middleware(RegistrationMiddleware, service="shop")
 @app.get("/checkout/{amount}")
 async def checkout(amount: int, request: Request) -> dict[str, object]:
     response = await request.state.services.get(f"http://payment/quote/{amount}")
-    return response.raise_for_status().json()
+    return dict(response.raise_for_status().json())
