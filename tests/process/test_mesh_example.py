@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
 from tests.support.builds import ROOT
+from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -21,8 +21,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 def test_a_canary_and_an_instance_that_fails(tmp_path: Path) -> None:
     for program in ("perl", "node"):
-        if shutil.which(program) is None:
-            pytest.skip(f"no {program}")
+        require(program)
     try:
         find_envoy()
     except StartError as error:
