@@ -122,7 +122,10 @@ class Policies:
     """An immutable index of all active resources. Any change builds a new one."""
 
     def __init__(self, documents: Iterable[AnyDocument], scope: Scope = DEFAULT_SCOPE) -> None:
-        found = _resolve_ambiguous_hosts(by_age(documents), scope)
+        # Resources of different kinds can have the same name and age. All members must still
+        # agree on their order.
+        by_kind = sorted(documents, key=lambda document: document.kind)
+        found = _resolve_ambiguous_hosts(by_age(by_kind), scope)
         self.domain: Final = scope.domain
         self.settings_document: Final = next(iter(of_kind(found, MeshSettings)), None)
         """The resource with the mesh-wide settings, or None if there is none."""

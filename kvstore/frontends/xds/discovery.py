@@ -27,6 +27,7 @@ from kvstore.frontends.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.mesh.envoy.backends import Outline, outline_of
 from kvstore.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.mesh.envoy.node_metadata import XdsClient
+from kvstore.mesh.envoy.push_context import INSTANCE_ORDER
 from kvstore.mesh.envoy.resources import BuildResult, Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
@@ -288,7 +289,8 @@ class _Outlines:
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._cached: dict[ServiceName, frozenset[Outline]] = {}
+        self._cached: dict[ServiceName, list[Outline]] = {}
+        """The distinct outlines, oldest first, because the oldest instance decides a conflict."""
 
     def changed(
         self, deltas: Sequence[Delta], subscribed: Container[ServiceName]
@@ -307,9 +309,11 @@ class _Outlines:
         before = self._cached.pop(name, None)
         if service is None:
             return True
-        self._cached[name] = now = frozenset(map(outline_of, service.instances()))
+        instances = sorted(service.instances(), key=INSTANCE_ORDER)
+        self._cached[name] = now = [*dict.fromkeys(map(outline_of, instances))]
         return now != before
 
 
-def _outline(entry: CatalogEntry | None) -> Outline | None:
-    return outline_of(entry.instance) if entry and entry.instance else None
+def _outline(entry: CatalogEntry | None) -> tuple[Outline, int] | None:
+    instance = entry.instance if entry else None
+    return (outline_of(instance), instance.registered_ms) if instance else None

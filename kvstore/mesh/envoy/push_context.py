@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from kvstore.mesh.access import MutualTls
@@ -45,6 +46,7 @@ from kvstore.model.names import ServiceName, ValidationError
 
 __all__ = (
     "GATEWAY",
+    "INSTANCE_ORDER",
     "TLS_MODE",
     "TranslationContext",
     "RegisteredService",
@@ -55,6 +57,12 @@ __all__ = (
 
 GATEWAY: Final = "gateway"
 """The service name under which gateways register."""
+INSTANCE_ORDER: Final = attrgetter("registered_ms", "service", "id")
+"""The sort key that puts the oldest instance first.
+
+A catalog lists instances in the order in which its member loaded them, but all members must
+generate the same bytes: Envoy drains a listener or cluster that differs after a failover.
+"""
 
 
 class RegisteredService(Protocol):
@@ -170,29 +178,28 @@ class TranslationContext:
     # ---- instances -----------------------------------------------------------------------------
 
     def instances(self, name: ServiceName | None) -> list[Instance]:
-        """Returns the instances of a registered service."""
+        """Returns the instances of a registered service, oldest first."""
         if name is None:
             return []
         self._services.add(name)
         service = self.push.services.get(name)
-        return [] if service is None else list(service.instances())
+        return [] if service is None else sorted(service.instances(), key=INSTANCE_ORDER)
 
     def any_instance(self, name: ServiceName) -> Instance | None:
-        """Returns an arbitrary instance of a service. Instances normally share the same ports."""
-        self._services.add(name)
-        service = self.push.services.get(name)
-        return None if service is None else next(iter(service.instances()), None)
+        """Returns the oldest instance of a service. Instances normally share the same ports."""
+        return next(iter(self.instances(name)), None)
 
     def matching(self, namespace: str, labels: Labels) -> list[Instance]:
-        """Returns the instances in a namespace that have all these labels."""
+        """Returns the instances in a namespace that have all these labels, oldest first."""
         self._namespaces.add(namespace)
-        return [
+        found = [
             instance
             for name, service in self.push.services.items()
             if name.namespace == namespace
             for instance in service.instances()
             if matches_labels(labels, labels_of(instance))
         ]
+        return sorted(found, key=INSTANCE_ORDER)
 
     def service_names(self) -> Iterable[ServiceName]:
         """Returns the names of all services that the client may read."""
