@@ -37,7 +37,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
+from kvstore.mesh.envoy.limits import DRAIN_TIMEOUT_MS, HEADERS_KIB_MAX, ON_DEMAND_MS
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
@@ -125,6 +125,7 @@ def manager(
             http.HttpConnectionManager.UpgradeConfig(upgrade_type=each) for each in upgrades
         ],
         tracing=tracing(client),
+        drain_timeout=duration(DRAIN_TIMEOUT_MS),
         **settings,
     )
     if isinstance(routes, str):

@@ -20,6 +20,7 @@ __all__ = (
     "CONNECT_TIMEOUT_MS",
     "DETECTION_MS",
     "DNS_REFRESH_MS",
+    "DRAIN_TIMEOUT_MS",
     "EARLY_BYTES",
     "ENDPOINT_CACHE_SIZE",
     "GATEWAY_ADDRESSES_MAX",
@@ -69,6 +70,9 @@ ENDPOINT_CACHE_SIZE: Final = 65_536
 """Number of serialized endpoints to cache, at about 200 bytes each."""
 UNLIMITED: Final = 2**32 - 1
 """Envoy's largest value, for fields whose default would impose a limit."""
+DRAIN_TIMEOUT_MS: Final = 300_000
+"""How long the client of a draining HTTP connection has to close it. After that, Envoy discards the
+buffered end of a response as soon as the client stops reading for a second."""
 ON_DEMAND_MS: Final = 5_000
 """How long the first request to a service waits for its cluster."""
 HEADERS_KIB: Final = 60

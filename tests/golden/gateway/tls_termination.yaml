@@ -303,6 +303,7 @@ gateway:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: https
+              drain_timeout: 300s
               access_log:
                 - name: lasting
                   filter:

@@ -109,6 +109,7 @@ payment:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: '8080'
+              drain_timeout: 300s
               access_log:
                 - typed_config:
                     log_format:

@@ -39,6 +39,7 @@ order:
               http_protocol_options:
                 accept_http_10: true
                 default_host_for_http_10: payment.shop
+              drain_timeout: 300s
               upgrade_configs:
                 - upgrade_type: websocket
               stream_idle_timeout: 0s
