@@ -92,12 +92,14 @@ class Caller:
         ip, _, port = address.partition(":")
         return cls(ip, int(port), int(tcp))
 
-    def status(self) -> int:
+    def status(self, *, may_close: bool = False) -> int:
         """Sends a request on the open HTTP connection and returns the status."""
         self.requests.request("GET", "/")
         response = self.requests.getresponse()
         response.read()
-        assert self.requests.sock, "the connection was closed"
+        assert self.requests.sock or (may_close and response.status == 403), (
+            "the connection was closed"
+        )
         return response.status
 
     def assert_streams_open(self) -> None:
@@ -149,7 +151,13 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
             plaintext_client = Caller(payment.address, *payment.ports.values())
             client.call(mesh.apply({"deny.yaml": DENY}))
         until(lambda: order.status() == 403, "the next request is denied")
-        until(lambda: plaintext_client.status() == 403, "a request without a certificate is denied")
+        until(
+            lambda: (
+                plaintext_client.status(may_close=True) == 403
+                and not plaintext_client.requests.sock
+            ),
+            "a request without a certificate is denied, and its connection is drained",
+        )
         for denied in (order, plaintext_client):
             assert is_closed(denied.web)
             assert is_closed(denied.stream)

@@ -22,12 +22,17 @@ from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.mesh.issuers import ISSUERS
 from kvstore.mesh.reauthorization import OpenStream, parse_stream_report
 
-__all__ = ("Envoy", "EnvoyLog", "FORMAT", "StreamFailure")
+__all__ = ("DRAIN_FLAGS", "Envoy", "EnvoyLog", "FORMAT", "StreamFailure")
 
 _LOG = logging.getLogger(__name__)
+DRAIN_FLAGS: Final = ("--drain-strategy", "immediate")
+"""After a listener update, an HTTP connection is closed after its next response. By default, Envoy
+spreads that over the drain time, and the old settings stay in use for as long. Streams and TCP
+connections continue until the drain time ends."""
 _FLAGS: Final = (
     # Otherwise, Envoys on the same host would treat each other as hot restart peers.
     "--disable-hot-restart",
+    *DRAIN_FLAGS,
     *("--file-flush-interval-msec", str(int(1_000 * limits.LOG_FLUSH_S))),
 )
 
