@@ -84,9 +84,12 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 | a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
 
 * A stream stays open if the rule depends on its token or on headers other than `Host`.
-* At a gateway, a new RequestAuthentication applies to new connections. On older ones, rules that
-  require a token deny all requests. Envoy drains those connections within ten minutes, and does the
-  same to all TCP connections when a rule for the gateway changes.
+* A change from or to `DISABLE` fails no requests. Sidecars accept both transports until their
+  callers have switched, which delays the new mode by about a second, or by five if a proxy does not
+  respond. `STRICT` then closes the streams and TCP connections that were opened in plaintext.
+* A change that replaces a listener's settings, such as a mode or a TCP port's rules, drains its
+  connections. An HTTP connection serves one more request with the old settings. WebSockets,
+  streams, downloads and TCP connections continue for up to a day, or ten minutes at a gateway.
 * Once any rule matches on paths, `//a` and `/%2Fa` are normalized to `/a`. On a connection opened
   earlier, such a path gets 403.
 * In a container without the `SYS_PTRACE` capability, the agent cannot close individual connections.

@@ -121,7 +121,15 @@ class SelectorIndex(Generic[SelectorT]):
 class Policies:
     """An immutable index of all active resources. Any change builds a new one."""
 
-    def __init__(self, documents: Iterable[AnyDocument], scope: Scope = DEFAULT_SCOPE) -> None:
+    def __init__(
+        self,
+        documents: Iterable[AnyDocument],
+        scope: Scope = DEFAULT_SCOPE,
+        mtls_versions: Sequence[Policies] = (),
+    ) -> None:
+        self.mtls_versions: Final = mtls_versions
+        """While a change of mutual TLS modes is rolled out, the versions whose callers a sidecar
+        must accept. The newest is last."""
         # Resources of different kinds can have the same name and age. All members must still
         # agree on their order.
         by_kind = sorted(documents, key=lambda document: document.kind)

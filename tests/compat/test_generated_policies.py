@@ -1,5 +1,5 @@
 """Tests that real Envoys and `mesh explain` agree with a model of Istio on random security
-policies.
+policies, and that changing the policies fails no request that stays allowed.
 
 For a long run, use `python -m tests.sim.nightly policies`. `KVSTORE_POLICY_SEED=7` reruns one seed.
 """
@@ -24,6 +24,7 @@ from tests.support.policies import model
 from tests.support.policies.comparison import compare_seeds
 from tests.support.policies.model import Outcome
 from tests.support.policies.testbed import Testbed
+from tests.support.policies.transitions import run_transitions
 
 pytestmark = pytest.mark.compat
 
@@ -50,6 +51,9 @@ EXPECTED = (
     ),
 )
 """The cases that each run must cover."""
+CHANGES = ("DISABLE", "STRICT", *("random",) * 4)
+TRANSITION_SEEDS = (46,)
+"""Seeds in which the gateway sends requests to `payment`, and no other policy sets its mode."""
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +84,26 @@ def test_fresh_seeds(bed: Testbed, batch: int) -> None:
     )
     counts.record("policies", **found)
     check_coverage(found)
+
+
+def check_transitions(found: Counter[str]) -> None:
+    print("".join(f"\n{count:>7}  {label}" for label, count in sorted(found.items())))
+    assert found["allowed, then rejected"]
+    assert found["rejected, then allowed"]
+    assert found["allowed during a change, 2 hop(s)"]
+
+
+def test_a_few_transitions(bed: Testbed) -> None:
+    if seed := os.environ.get("KVSTORE_POLICY_SEED"):
+        assert run_transitions(bed, [int(seed)], CHANGES)
+    else:
+        check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES))
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1200)
+def test_fresh_transitions(bed: Testbed) -> None:
+    check_transitions(run_transitions(bed, nightly_seeds.fresh(SEEDS_IN_A_BATCH), CHANGES))
 
 
 @pytest.mark.nightly

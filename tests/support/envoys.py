@@ -278,6 +278,7 @@ class Envoy:
         collector: int = 0,
         listeners: list[dict[str, Any]] | None = None,
         bootstrap: dict[str, Any] | None = None,
+        flags: Sequence[str] = (),
     ) -> None:
         """Starts Envoy and waits until it is ready.
 
@@ -298,7 +299,7 @@ class Envoy:
         arguments += ["--disable-hot-restart", "-l", "info"]
         # After a listener changes, Envoy closes each open connection with a probability of
         # elapsed time / drain time. Tests that keep a connection open need that to be negligible.
-        arguments += ["--drain-time-s", "100000000"]
+        arguments += ["--drain-time-s", "100000000", *flags]
         with self._log.open("w") as log:
             # The launcher terminates Envoy when the test process exits or is killed.
             parent = [sys.executable, launch.__file__, str(int(signal.SIGTERM)), str(os.getpid())]

@@ -23,6 +23,7 @@ from kvstore.frontends.xds.limits import (
     NOTIFY_BATCH_SIZE,
     WORK_S,
 )
+from kvstore.frontends.xds.mtls_rollout import MtlsRollout
 from kvstore.frontends.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.mesh.envoy.backends import Outline, outline_of
 from kvstore.mesh.envoy.gateway.unserved_listeners import unserved_listeners
@@ -73,6 +74,7 @@ class XdsServer:
         """Clients that must resubscribe because a configuration change may have altered resource
         sharing. None means all of the client's resources."""
         self._outlines = _Outlines(catalog)
+        self._rollout = MtlsRollout(self._reload_config, self._is_acknowledged)
         catalog.subscribe(self._catalog_changed)
         catalog.vacant.listeners.append(self._vacant_changed)
         config.subscribe(self._reload_config)
@@ -145,7 +147,8 @@ class XdsServer:
             while self._is_outdated:
                 self._is_outdated = False
                 snapshot = await self._config.snapshot()
-                policies, self._policies_revision = snapshot.policies, snapshot.revision
+                policies = await self._rollout.staged(snapshot.policies)
+                self._policies_revision = snapshot.revision
                 if policies is not self._policies:
                     before, self._policies = self._policies, policies
                     self._adopt(before, policies)
@@ -217,6 +220,12 @@ class XdsServer:
             self.schedule()
 
     # ---- acknowledgments -----------------------------------------------------------------------
+
+    def _is_acknowledged(self) -> bool:
+        """Returns whether all clients have responded to everything that there is to send."""
+        states = (state for each in self._streams for state in each.session.states.values())
+        is_building = self._reading or self._outdated or not self.cache.is_idle
+        return not (is_building or any(each.due or each.in_flight for each in states))
 
     def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
         """Returns the clients that receive a service's endpoints."""

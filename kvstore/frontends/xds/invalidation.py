@@ -41,7 +41,8 @@ class ChangeScope(NamedTuple):
     """Hosts that gained or lost a resource, which may alter how clients share their cache
     entries."""
     access: bool
-    """Whether authorization or request authentication policies changed."""
+    """Whether authorization or request authentication policies changed, or the stage of a mutual
+    TLS rollout."""
     peer_authentications: Sequence[Document[PeerAuthentication]] = ()
     """The old and new versions of those that changed."""
     disables_mutual_tls: bool = False
@@ -94,7 +95,7 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     new = {each.key: each for each in after.documents}
     touched: dict[type, set[str]] = {VirtualService: set(), DestinationRule: set()}
     regrouped: set[str] = set()
-    access = False
+    access = bool(before.mtls_versions or after.mtls_versions)
     peers: list[Document[PeerAuthentication]] = []
     entries: list[Document[ServiceEntry]] = []
     for key in old.keys() | new.keys():

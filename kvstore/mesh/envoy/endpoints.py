@@ -73,6 +73,9 @@ them. Clusters select the transport socket by it."""
 _MARK: Final[bytes] = LbEndpoint(
     metadata=Metadata(filter_metadata={"envoy.transport_socket_match": struct(IN_MESH)})
 ).SerializeToString(deterministic=True)
+_MESH_HOSTNAME: Final = "mtls"
+"""The host name of endpoints with that metadata. Envoy drains an endpoint's pooled connections when
+its host name changes. After a change of metadata alone, it would keep using the old transport."""
 _HEALTHY: Final = EDS_HEALTH[Status.UP]
 _DEGRADED: Final = EDS_HEALTH[Status.DEGRADED]
 _USED: Final = (_HEALTHY, EDS_HEALTH[Status.UNKNOWN])
@@ -317,7 +320,7 @@ def encoded(
     body = LbEndpoint(
         health_status=health,
         load_balancing_weight={"value": weight or 1},
-        endpoint={"address": at},
+        endpoint={"address": at, "hostname": _MESH_HOSTNAME if in_mesh else ""},
     ).SerializeToString(deterministic=True)
     return embedded(
         LocalityLbEndpoints.LB_ENDPOINTS_FIELD_NUMBER, body + _MARK if in_mesh else body

@@ -319,17 +319,17 @@ def inbound_table(
 
 
 def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
-    """Returns the port's mutual TLS mode."""
-    port = inbound.to.port
-    labels = context.caller.labels
-    context.depend_on_workload(context.client.namespace, labels)
-    found = peer_authentication_of(
-        context.push.policies, context.client.namespace, labels, port
-    ).document
-    if found is None:
-        return MutualTls.PERMISSIVE
-    context.depend_on(found)
-    return mode_of(found.spec, port)
+    """Returns the port's mutual TLS mode, or PERMISSIVE while its callers switch transports."""
+    port, namespace, labels = inbound.to.port, context.client.namespace, context.caller.labels
+    context.depend_on_workload(namespace, labels)
+    modes = []
+    for policies in context.push.policies.mtls_versions or (context.push.policies,):
+        found = peer_authentication_of(policies, namespace, labels, port).document
+        if found:
+            context.depend_on(found)
+        modes.append(mode_of(found.spec, port) if found else MutualTls.PERMISSIVE)
+    is_switching = MutualTls.DISABLE in modes and len(set(modes)) > 1
+    return MutualTls.PERMISSIVE if is_switching else modes[-1]
 
 
 def _chains(

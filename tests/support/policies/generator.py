@@ -18,6 +18,7 @@ from tests.support.policies.layout import (
     UNREACHABLE,
     Layout,
     host_of,
+    name_of,
     resource,
 )
 from tests.support.policies.model import ROOT_NAMESPACE, Request, Resource, Token
@@ -150,6 +151,12 @@ _ROUTE_HEADERS = (
 )
 
 
+def _with(resources: Sequence[Resource], new: Resource) -> list[Resource]:
+    """A resource that replaces another keeps its age."""
+    found = [new if name_of(each) == name_of(new) else each for each in resources]
+    return found if new in found else [*found, new]
+
+
 class Generator:
     """The resources of one seed, and any number of requests for them."""
 
@@ -176,6 +183,28 @@ class Generator:
         # Few clients, so that most requests reuse a connection.
         self._clients = [self._client(rng.choice(IDENTITIES)) for _ in range(3)]
         self._clients += [self._client(""), self._client("")]
+
+    def changed(self, resources: Sequence[Resource]) -> list[Resource]:
+        """Returns the resources after one of them, other than the mesh configuration, has been
+        added, replaced or removed."""
+        rng, number = self._rng, self._rng.randrange(10)
+        if len(resources) > 2 and self._chance(0.2):
+            removed = rng.choice(resources[2:])
+            return [each for each in resources if each is not removed]
+        if self._chance(0.2):
+            return self.with_mode(resources, rng.choice(("DISABLE", "PERMISSIVE", "STRICT")))
+        candidates = (
+            self._peer_authentication(number),
+            self._request_authentication(number),
+            self._authorization_policy(number),
+            self._virtual_service(),
+        )
+        return _with(resources, rng.choices(candidates, (1, 2, 4, 1))[0])
+
+    def with_mode(self, resources: Sequence[Resource], mode: str) -> list[Resource]:
+        """Returns the resources with a mutual TLS mode for `payment`."""
+        spec = {**_selects(app="payment"), "mtls": {"mode": mode}}
+        return _with(resources, resource("PeerAuthentication", "shop", "mode", spec))
 
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability

@@ -16,6 +16,7 @@ __all__ = (
     "UNREACHABLE",
     "Layout",
     "host_of",
+    "name_of",
     "resource",
 )
 
@@ -45,6 +46,10 @@ def resource(kind: str, namespace: str, name: str, spec: Any, api: str = "") -> 
         "metadata": {"name": name, "namespace": namespace},
         "spec": spec,
     }
+
+
+def name_of(manifest: Resource) -> tuple[str, str, str]:
+    return manifest["kind"], manifest["metadata"]["name"], manifest["metadata"]["namespace"]
 
 
 def host_of(service: str) -> str:

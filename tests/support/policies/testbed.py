@@ -6,13 +6,14 @@ import json
 import shutil
 import socket
 import ssl
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPResponse
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from kvstore.agent.envoy.process import DRAIN_FLAGS
 from kvstore.client import Client, mesh
 from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.mesh.common_types import APP_PORTS_KEY
@@ -23,7 +24,7 @@ from tests.support.envoys import Envoy, identity
 from tests.support.gateways import gateway_metadata
 from tests.support.member_thread import member_thread
 from tests.support.policies.generator import IDENTITIES
-from tests.support.policies.layout import DETECTING, Layout
+from tests.support.policies.layout import DETECTING, Layout, name_of
 from tests.support.policies.model import Listener, Request, Resource
 from tests.support.policies.servers import Servers
 from tests.support.policies.tokens import on_the_wire
@@ -65,7 +66,7 @@ class Testbed:
         self.client = stack.enter_context(Client(member.address, timeout=within_s(10)))
         self._ports: dict[tuple[str, int], int] = {}
         """The ports on which the sidecars listen, by service and application port."""
-        self._applied: list[mesh.Name] = []
+        self._applied: Sequence[Resource] = ()
         self._connections: dict[tuple[Any, ...], socket.socket] = {}
         stack.callback(self._disconnect)
         authority = CertificateAuthority(directory / "authority")
@@ -83,7 +84,7 @@ class Testbed:
             folder = directory / service_name
             shutil.copytree(identity(directory, service_name, authority, namespace), folder)
             node["identity"] = str(folder)
-            self._envoys.append(Envoy(folder, control_plane, node, f"{name}/1"))
+            self._envoys.append(Envoy(folder, control_plane, node, f"{name}/1", flags=DRAIN_FLAGS))
             stack.callback(self._envoys[-1].stop)
 
     def _register(self) -> dict[str, dict[str, Any]]:
@@ -121,14 +122,17 @@ class Testbed:
     def configure(self, resources: Sequence[Resource]) -> None:
         """Replaces the generated resources, and returns once every Envoy enforces the new ones."""
         self._disconnect()
-        if self._applied:
-            self.client.call(mesh.delete(self._applied))
-            self._applied = []
-        self._apply(resources)
-        self._applied = [
-            mesh.Name(each["kind"], each["metadata"]["name"], each["metadata"]["namespace"])
-            for each in resources
-        ]
+        self._delete(self._applied)
+        self._applied = ()
+        self.change(resources)
+
+    def change(self, resources: Sequence[Resource]) -> None:
+        """Like `configure`, but writes only the difference and keeps all connections open."""
+        names = set(map(name_of, resources))
+        self._delete([each for each in self._applied if name_of(each) not in names])
+        if changed := [each for each in resources if each not in self._applied]:
+            self._apply(changed)
+        self._applied = resources
         until(self._is_live, "the Envoys have the configuration")
         rejected = self._member.thread.call(self._discovery.proxies, None)
         assert not [each.refused for each in rejected if each.refused]
@@ -136,6 +140,21 @@ class Testbed:
         # The worker has emptied that queue by the time it has served a new connection.
         for name in ("payment", "ledger", "gateway"):
             self._round_trip(self.layout.listeners[name])
+
+    @contextmanager
+    def pooled(self) -> Iterator[None]:
+        """Lets the gateway reuse its connections to the sidecars, as it does by default."""
+        rules = [it for it in self.layout.fixed_resources() if it["kind"] == "DestinationRule"]
+        self._delete(rules)
+        self.change(self._applied)
+        try:
+            yield
+        finally:
+            self._apply(rules)
+
+    def _delete(self, resources: Sequence[Resource]) -> None:
+        if resources:
+            self.client.call(mesh.delete([mesh.Name(*name_of(each)) for each in resources]))
 
     def _apply(self, resources: Sequence[Resource]) -> None:
         text = json.dumps({"apiVersion": "v1", "kind": "List", "items": resources})
