@@ -23,10 +23,12 @@ from kvstore.frontends.xds.limits import (
     NOTIFY_BATCH_SIZE,
     WORK_S,
 )
+from kvstore.frontends.xds.mtls_rollout import MtlsRollout
 from kvstore.frontends.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.mesh.envoy.backends import Outline, outline_of
 from kvstore.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.mesh.envoy.node_metadata import XdsClient
+from kvstore.mesh.envoy.push_context import INSTANCE_ORDER
 from kvstore.mesh.envoy.resources import BuildResult, Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
@@ -72,6 +74,7 @@ class XdsServer:
         """Clients that must resubscribe because a configuration change may have altered resource
         sharing. None means all of the client's resources."""
         self._outlines = _Outlines(catalog)
+        self._rollout = MtlsRollout(self._reload_config, self._is_acknowledged)
         catalog.subscribe(self._catalog_changed)
         catalog.vacant.listeners.append(self._vacant_changed)
         config.subscribe(self._reload_config)
@@ -144,7 +147,8 @@ class XdsServer:
             while self._is_outdated:
                 self._is_outdated = False
                 snapshot = await self._config.snapshot()
-                policies, self._policies_revision = snapshot.policies, snapshot.revision
+                policies = await self._rollout.staged(snapshot.policies)
+                self._policies_revision = snapshot.revision
                 if policies is not self._policies:
                     before, self._policies = self._policies, policies
                     self._adopt(before, policies)
@@ -217,6 +221,12 @@ class XdsServer:
 
     # ---- acknowledgments -----------------------------------------------------------------------
 
+    def _is_acknowledged(self) -> bool:
+        """Returns whether all clients have responded to everything that there is to send."""
+        states = (state for each in self._streams for state in each.session.states.values())
+        is_building = self._reading or self._outdated or not self.cache.is_idle
+        return not (is_building or any(each.due or each.in_flight for each in states))
+
     def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
         """Returns the clients that receive a service's endpoints."""
         return [
@@ -288,7 +298,8 @@ class _Outlines:
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._cached: dict[ServiceName, frozenset[Outline]] = {}
+        self._cached: dict[ServiceName, list[Outline]] = {}
+        """The distinct outlines, oldest first, because the oldest instance decides a conflict."""
 
     def changed(
         self, deltas: Sequence[Delta], subscribed: Container[ServiceName]
@@ -307,9 +318,11 @@ class _Outlines:
         before = self._cached.pop(name, None)
         if service is None:
             return True
-        self._cached[name] = now = frozenset(map(outline_of, service.instances()))
+        instances = sorted(service.instances(), key=INSTANCE_ORDER)
+        self._cached[name] = now = [*dict.fromkeys(map(outline_of, instances))]
         return now != before
 
 
-def _outline(entry: CatalogEntry | None) -> Outline | None:
-    return outline_of(entry.instance) if entry and entry.instance else None
+def _outline(entry: CatalogEntry | None) -> tuple[Outline, int] | None:
+    instance = entry.instance if entry else None
+    return (outline_of(instance), instance.registered_ms) if instance else None

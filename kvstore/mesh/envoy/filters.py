@@ -39,7 +39,7 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
+from kvstore.mesh.envoy.limits import DRAIN_TIMEOUT_MS, HEADERS_KIB_MAX, ON_DEMAND_MS
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
@@ -146,6 +146,7 @@ def manager(
             http.HttpConnectionManager.UpgradeConfig(upgrade_type=each) for each in upgrades
         ],
         tracing=tracing(client),
+        drain_timeout=duration(DRAIN_TIMEOUT_MS),
         **settings,
     )
     if isinstance(routes, str):

@@ -219,6 +219,7 @@ gateway:
               ignore_http_11_upgrade:
                 - safe_regex:
                     regex: '[^Ww].*'
+            drain_timeout: 300s
             access_log:
               - name: lasting
                 filter:

@@ -112,6 +112,7 @@ payment:
                 ignore_http_11_upgrade:
                   - safe_regex:
                       regex: '[^Ww].*'
+              drain_timeout: 300s
               access_log:
                 - typed_config:
                     log_format:

@@ -42,6 +42,7 @@ order:
                 ignore_http_11_upgrade:
                   - safe_regex:
                       regex: '[^Ww].*'
+              drain_timeout: 300s
               upgrade_configs:
                 - upgrade_type: websocket
               stream_idle_timeout: 0s
