@@ -45,15 +45,15 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/frontends/consul": "body_fields change_index check_definitions check_output "
+    "kvstore/extensions/consul": "body_fields change_index check_definitions check_output "
     "check_states nodes view",
-    "kvstore/frontends/xds": "cache delta session ack_state dependencies stream sotw",
+    "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/model": "consul foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups selection service",
-    "kvstore/mesh/quotas": "ledger local_allowance",
-    "kvstore/frontends/ext_authz": "account authorizer response",
-    "kvstore/frontends/zookeeper": "jute pipeline reads session watches",
+    "kvstore/extensions/mesh/quotas": "ledger local_allowance",
+    "kvstore/extensions/mesh/ext_authz": "account authorizer response",
+    "kvstore/extensions/zookeeper": "jute pipeline reads session watches",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.

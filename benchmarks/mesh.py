@@ -32,8 +32,8 @@ from time import perf_counter, sleep
 from typing import Any
 
 from benchmarks.registry.harness import cpu_s, percentile
-from kvstore.agent.transparent.enter import CLONE_NEWNET
 from kvstore.client import Client
+from kvstore.extensions.mesh.agent.transparent.enter import CLONE_NEWNET
 from tests.support.agents import Agent
 from tests.support.servers import free_ports, make_cluster
 from tests.support.time_limits import until

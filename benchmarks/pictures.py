@@ -15,9 +15,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kvstore.extensions.mesh.quotas.names import usage_key
+from kvstore.extensions.mesh.quotas.usage import add
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.mesh.quotas.names import usage_key
-from kvstore.mesh.quotas.usage import add
 from kvstore.pb import gateway_pb2 as gateway
 from kvstore.pb import mesh_pb2 as mesh
 from kvstore.registry.registry import Registry

@@ -33,7 +33,7 @@ from benchmarks.company.xds_clients import Proxy
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.requests import Request, framed, request
 from benchmarks.registry.harness import Report, cpu_s, memory_mb, milliseconds, percentile
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
 from tests.support.envoys import Envoy
 from tests.support.servers import Server, free_ports, make_cluster

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from benchmarks.company.xds_clients import Proxy, ProxylessClient, SimulatedClient
 from benchmarks.generator.connection import ConnectionLostError
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from tests.support.builds import ROOT
 
 __all__ = ("ClientPool", "ClientProcesses", "run_clients", "called_services")

@@ -25,7 +25,7 @@ from benchmarks.registry.harness import (
     milliseconds,
     percentile,
 )
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.pb import registry_pb2 as pb
 from tests.support.envoys import Envoy
 

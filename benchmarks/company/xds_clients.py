@@ -30,8 +30,8 @@ from envoy.service.discovery.v3.discovery_pb2 import (
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.messages import Messages
 from benchmarks.generator.requests import framed, request
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.frontends.grpc.http2 import frames
-from kvstore.mesh.envoy.resources import ResourceType
 
 __all__ = ("SimulatedClient", "ProxylessClient", "Proxy")
 

@@ -30,9 +30,9 @@ from examples.demo.demo import (
     wait_until,
     working_directory,
 )
-from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 
 HERE = Path(__file__).resolve().parent
 HOST = "payment.lb.kv.local"

@@ -36,11 +36,11 @@ from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
 
 if TYPE_CHECKING:
-    from kvstore.agent.gateway.gateway import Gateway
     from kvstore.agent.metrics import MetricsServer
-    from kvstore.agent.shared_proxy.shared_envoy import SharedEnvoy
-    from kvstore.agent.sidecar.sidecar import Sidecar
-    from kvstore.agent.transparent.interception import Interception
+    from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
+    from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
+    from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
+    from kvstore.extensions.mesh.agent.transparent.interception import Interception
 
 __all__ = ("Agent",)
 
@@ -117,15 +117,15 @@ class _Service:
         `all_services` are all of the agent's services. `shared` is their shared Envoy, if any.
         """
         if self.config.edge:
-            await load("kvstore.agent.gateway.gateway")
-            from kvstore.agent.gateway.gateway import Gateway
+            await load("kvstore.extensions.mesh.agent.gateway.gateway")
+            from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
 
             self.proxy = Gateway(self.config, self._client, stop_with_agent=stop_with_agent)
         elif self.config.mesh:
-            await load("kvstore.agent.sidecar.sidecar")
+            await load("kvstore.extensions.mesh.agent.sidecar.sidecar")
             if self.config.mesh.transparent:
-                await load("kvstore.agent.transparent.interception")
-            from kvstore.agent.sidecar.sidecar import Sidecar
+                await load("kvstore.extensions.mesh.agent.transparent.interception")
+            from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
 
             sidecar = Sidecar(
                 self.config,
@@ -217,11 +217,11 @@ class Agent:
         stop_with_agent = self._config.stop_with_agent
         if self._config.one_envoy:
             try:
-                await load("kvstore.agent.shared_proxy.shared_envoy")
+                await load("kvstore.extensions.mesh.agent.shared_proxy.shared_envoy")
             except ImportError:
                 text = "one_envoy requires the xds-protos package; run: pip install xds-protos"
                 raise StartError(AgentExit.FAILED, text) from None
-            from kvstore.agent.shared_proxy.shared_envoy import SharedEnvoy
+            from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
 
             sharing = [each.config for each in self._services if each.config.mesh]
             self._shared = SharedEnvoy(sharing, self._client, stop_with_agent=stop_with_agent)

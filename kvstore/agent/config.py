@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
-from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
-from kvstore.agent.transparent.limits import LISTEN_PORT
 from kvstore.base.go_values import BadValueError, parse_duration, parse_size
+from kvstore.extensions.mesh.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
+from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
 from kvstore.model.checks.addresses import BadAddressError
 from kvstore.model.checks.addresses import split_address as split_host_and_ports
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S

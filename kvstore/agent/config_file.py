@@ -32,9 +32,9 @@ from kvstore.agent.config import (
     parse_probe,
     split_address,
 )
-from kvstore.agent.sidecar.upstreams import check_mesh
-from kvstore.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.base.strict_yaml import DocumentError, Fields, SourceNode, parse_yaml, read_yaml
+from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
+from kvstore.extensions.mesh.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
     DEFAULT_INTERVAL_S,

@@ -19,10 +19,10 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.agent.envoy.admin import Admin, AdminError
-from kvstore.agent.envoy.limits import ADMIN_S
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.mesh.traffic_stats import Callee, RequestStats
+from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
+from kvstore.extensions.mesh.agent.envoy.limits import ADMIN_S
+from kvstore.extensions.mesh.traffic_stats import Callee, RequestStats
 
 __all__ = ("MetricsServer",)
 

@@ -286,7 +286,7 @@ class Registration:
         if response is None:
             return
         self._reported[result.name] = _result_key(result)
-        is_logged = result.name == ISSUERS  # by `kvstore.agent.jwks`
+        is_logged = result.name == ISSUERS  # by `kvstore.extensions.mesh.agent.jwks`
         level = logging.INFO if result.status is Status.UP else logging.WARNING
         _LOG.log(
             logging.DEBUG if is_logged else level,

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.agent.child_process import ChildProcess
-from kvstore.agent.envoy import limits
 from kvstore.agent.exits import StartError
+from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.model.checks.thresholds import CheckStatus
 
 __all__ = ("CHECK_NAME", "keep_running")

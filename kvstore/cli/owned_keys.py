@@ -16,10 +16,11 @@ from kvstore.base.go_values import json_object
 from kvstore.cli.context import as_bytes
 from kvstore.cli.exits import CliError
 from kvstore.client.call import Effect, Unary, as_is
-from kvstore.frontends.consul.key_copies import ConsulKeys, check_node, check_query, check_service
-from kvstore.frontends.zookeeper.key_copies import Sequences, Znodes, is_tree_value
-from kvstore.mesh.quotas import names as quotas
-from kvstore.model import consul_keys, names
+from kvstore.extensions.consul.key_copies import ConsulKeys, check_node, check_query, check_service
+from kvstore.extensions.consul.model import keys as consul_keys
+from kvstore.extensions.mesh.quotas import names as quotas
+from kvstore.extensions.zookeeper.key_copies import Sequences, Znodes, is_tree_value
+from kvstore.model import names
 from kvstore.model.instances import decode
 from kvstore.model.key_copies import Copy, Excluded, PendingWrites, Rule
 from kvstore.pb.diagnostics_pb2 import ReportRequest

@@ -119,7 +119,7 @@ def _snapshot_origin(response: Any) -> Rows:
 
 def backups(manifests: Any) -> Rows:
     """Returns the rows for the backups in a destination."""
-    from kvstore.cli.backup_sources import format_time
+    from kvstore.extensions.backups.cli.sources import format_time
 
     return ("Name", "Time", "Cluster ID", "Lineage", "Revision", "Size", "Key ID"), [
         [

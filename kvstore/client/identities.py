@@ -1,7 +1,7 @@
 """Operations on workload certificates: `client.call(identities.sign("order", request))`.
 
 Most applications do not need this module, because the agent maintains their certificate files (see
-`kvstore.agent.identity`).
+`kvstore.extensions.mesh.agent.identity`).
 """
 
 from __future__ import annotations

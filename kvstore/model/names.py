@@ -7,11 +7,11 @@
 /kvstore/checkers/<member id>                  a member that runs agentless checks
 /kvstore/tls-checkers/<member id>              such a member that supports TLS settings
 /kvstore/extended-checkers/<member id>         such a member that supports all check settings
-/kvstore/mesh/<kind>/<namespace>/<name>        a mesh resource (see kvstore/mesh)
+/kvstore/mesh/<kind>/<namespace>/<name>        a mesh resource (see kvstore/extensions/mesh)
 /kvstore/addresses/<namespace>/<service>       the service's sidecar address in 127.0.0.0/8,
                                                the same on every host
 /kvstore/gateway/                              API keys, plans and quotas
-                                               (see kvstore/mesh/quotas/names.py)
+                                               (see kvstore/extensions/mesh/quotas/names.py)
 /kvstore/consul/catalog/nodes/<node>           a Consul node record
 """
 

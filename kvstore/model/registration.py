@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.model.consul import KEY, MAINTENANCE_FIELDS, consul_data, is_agent_managed
+from kvstore.extensions.consul.model.services import (
+    KEY,
+    MAINTENANCE_FIELDS,
+    consul_data,
+    is_agent_managed,
+)
 from kvstore.model.instances import REGISTERED, Instance, Reason, Status
 
 __all__ = ("after_register",)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
-from kvstore.audit.request import CURRENT, note_change
+from kvstore.base.audit_notes import CURRENT, note_change
 from kvstore.model.names import (
     SERVICES_PREFIX,
     InstanceName,

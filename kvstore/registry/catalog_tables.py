@@ -40,7 +40,7 @@ class StoredKey(NamedTuple):
 class ResourceTable:
     """Resources by key, as unparsed bytes.
 
-    Only `kvstore.mesh` parses them, so a corrupt resource cannot affect the registry.
+    Only `kvstore.extensions.mesh` parses them, so a corrupt resource cannot affect the registry.
     """
 
     def __init__(self) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvstore.server import diagnostics
-from kvstore.server.audit import configure_audit
+from kvstore.extensions.audit.component import configure_audit
+from kvstore.extensions.backups.component import configure_backups
+from kvstore.extensions.backups.time_marks import configure_time_marks
+from kvstore.extensions.doctor import component as diagnostics
+from kvstore.extensions.tracing.config import configure_tracing
+from kvstore.extensions.zookeeper.component import configure_zookeeper
 from kvstore.server.component import Component, Configure
-from kvstore.server.scheduled_backups import configure_backups
 from kvstore.server.settings import Settings
-from kvstore.server.time_marks import configure_time_marks
-from kvstore.server.tracing.config import configure_tracing
-from kvstore.server.zookeeper import configure_zookeeper
 
 __all__ = ("build_components",)
 

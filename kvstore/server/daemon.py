@@ -26,10 +26,10 @@ from kvstore import __version__
 from kvstore.base.async_import import load
 from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
 from kvstore.base.metrics import Metrics
-from kvstore.frontends.ext_authz.service import QuotaService
+from kvstore.extensions.mesh.ext_authz.service import QuotaService
+from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
-from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
@@ -64,8 +64,8 @@ from kvstore.store.storage.errors import StorageError
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
 
+    from kvstore.extensions.consul.federation.datacenters import Datacenters
     from kvstore.frontends.dns.server import DnsServer
-    from kvstore.frontends.federation.datacenters import Datacenters
     from kvstore.frontends.http.context import ServerContext
     from kvstore.security.secret_encryption import SecretCipher
     from kvstore.security.server_tls import Security
@@ -275,7 +275,7 @@ class _Server:
         if config.dns.addresses:
             # Loaded lazily, because most servers do not need the DNS library.
             await load("kvstore.frontends.dns.server")
-            from kvstore.frontends.dns.prepared_queries import PreparedQueries
+            from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
             from kvstore.frontends.dns.server import DnsServer
 
             catalog = self._registry.catalog

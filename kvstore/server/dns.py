@@ -118,8 +118,8 @@ def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
     `node` is the stored record of the instance's node.
     """
     # Imported lazily, because only prepared queries that ignore checks need this.
-    from kvstore.frontends.consul.check_states import checks_of
-    from kvstore.frontends.consul.nodes import ConsulNode
+    from kvstore.extensions.consul.check_states import checks_of
+    from kvstore.extensions.consul.nodes import ConsulNode
 
     checks = (*ConsulNode.decode("", node, 0, 0).check_states(), *checks_of(instance))
     return [(each.definition.id, each.status) for each in checks]

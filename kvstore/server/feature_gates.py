@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
+from kvstore.base.flag import Flag, FlagSupport, FlagType
 from kvstore.base.go_values import BadValueError, parse_bool
-from kvstore.server.flag import Flag, FlagSupport, FlagType
 
 __all__ = ("GATES", "GATE_FLAGS", "FeatureGate", "gate_flag_table", "parse_gates")
 

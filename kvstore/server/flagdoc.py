@@ -10,9 +10,9 @@ import sys
 import textwrap
 from pathlib import Path
 
+from kvstore.base.flag import Flag, FlagSupport
 from kvstore.server.exits import EXIT_MEANINGS
 from kvstore.server.feature_gates import GATES
-from kvstore.server.flag import Flag, FlagSupport
 from kvstore.server.flags import GROUPS
 
 __all__ = ("help_text", "main", "markdown")

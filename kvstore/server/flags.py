@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
-from kvstore.server.audit_flags import AUDIT_FLAGS
-from kvstore.server.backup_flags import BACKUP_FLAGS
+from kvstore.base.flag import Flag, FlagSupport, FlagType, ignored, implemented, unsupported
+from kvstore.extensions.audit.flags import AUDIT_FLAGS
+from kvstore.extensions.backups.flags import BACKUP_FLAGS
 from kvstore.server.feature_gates import gate_flag_table
-from kvstore.server.flag import Flag, FlagSupport, FlagType, ignored, implemented, unsupported
 from kvstore.server.registry_flags import (
     CHECK_FLAGS,
     DNS_FLAGS,

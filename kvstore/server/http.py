@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
     from aiohttp.web import Request
 
+    from kvstore.extensions.ui.mount import WebUiMount
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
     from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
-    from kvstore.frontends.ui.mount import WebUiMount
 
 __all__ = (
     "RegistryApiServers",
@@ -47,8 +47,8 @@ _LOG = logging.getLogger(__name__)
 _WAITING_BYTES_MAX = 64 * 1024
 """The maximum bytes buffered for an early connection before reading is paused."""
 _REGISTRY_APPS: Final = {
-    "listen-consul": "kvstore.frontends.consul.app",
-    "listen-eureka": "kvstore.frontends.eureka.app",
+    "listen-consul": "kvstore.extensions.consul.app",
+    "listen-eureka": "kvstore.extensions.eureka.app",
 }
 """The module that implements the API of each flag, in a `make_app` function."""
 _QUICK_START_S: Final = 1.0
@@ -121,7 +121,7 @@ class HttpServers:
         if self._config.json_api:
             await load("kvstore.frontends.etcd_json.api")
             self._json = self._make_json(context)
-        await load("kvstore.frontends.ui.mount")
+        await load("kvstore.extensions.ui.mount")
         main_server, metrics_server = self._make(context)
         self._servers = [main_server, metrics_server]
         self._connect = await main_server.prepare()
@@ -155,6 +155,7 @@ class HttpServers:
 
     def _make(self, context: ServerContext) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
+        from kvstore.extensions.ui.mount import WebUiMount
         from kvstore.frontends.http.app import make_app
         from kvstore.frontends.http.collectors import (
             HealthCollector,
@@ -164,7 +165,6 @@ class HttpServers:
         )
         from kvstore.frontends.http.health import HealthChecks
         from kvstore.frontends.http.server import HttpServer
-        from kvstore.frontends.ui.mount import WebUiMount
 
         config, metrics = self._config, self._metrics
         for collector in (

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
-from kvstore.frontends.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, parse_setting, reject_if
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
@@ -16,7 +16,7 @@ from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_l
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-    from kvstore.frontends.federation.datacenters import Datacenters
+    from kvstore.extensions.consul.federation.datacenters import Datacenters
 
 __all__ = (
     "RegistryApisConfig",
@@ -158,9 +158,9 @@ async def open_datacenters(
     """
     if remotes is None:
         return None
-    await load("kvstore.frontends.federation.datacenters")
-    from kvstore.frontends.federation.credentials import UnusableFileError
-    from kvstore.frontends.federation.datacenters import Datacenters
+    await load("kvstore.extensions.consul.federation.datacenters")
+    from kvstore.extensions.consul.federation.credentials import UnusableFileError
+    from kvstore.extensions.consul.federation.datacenters import Datacenters
 
     datacenters = Datacenters(remotes)
     try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.server.flag import Flag, FlagType, implemented
+from kvstore.base.flag import Flag, FlagType, implemented
 
 __all__ = (
     "CHECK_FLAGS",

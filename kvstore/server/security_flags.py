@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.server.flag import Flag, FlagType, ignored, implemented
+from kvstore.base.flag import Flag, FlagType, ignored, implemented
 
 __all__ = (
     "LOGIN_FLAGS",

@@ -16,7 +16,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from kvstore.server.flag import Flag, FlagSupport, FlagType, Value
+from kvstore.base.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, env_name
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.compat.test_authorizers import AuthorizationServer
 from tests.support.envoys import Envoy, XdsServer, identity
@@ -22,7 +22,7 @@ from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 pytestmark = pytest.mark.compat
 

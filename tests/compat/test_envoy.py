@@ -21,11 +21,11 @@ from jwt.algorithms import ECAlgorithm
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.model import AnyDocument
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity

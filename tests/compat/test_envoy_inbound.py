@@ -18,8 +18,8 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import ZONE, gateway_metadata
@@ -27,7 +27,7 @@ from tests.support.grpc_apps import Shop, buy
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 pytestmark = pytest.mark.compat
 

@@ -11,13 +11,13 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 pytestmark = [pytest.mark.compat, pytest.mark.nightly]
 

@@ -14,12 +14,12 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.manifest_parser import SCHEMA, read
-from kvstore.mesh.model import AnyDocument, Kind
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
-from kvstore.mesh.schema.fields import ListOf, MapOf, Message
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.manifest_parser import SCHEMA, read
+from kvstore.extensions.mesh.model import AnyDocument, Kind
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.schema.fields import ListOf, MapOf, Message
 from tests.support import gateways
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity

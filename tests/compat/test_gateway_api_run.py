@@ -15,7 +15,7 @@ import yaml
 
 from kvstore.base.tls_contexts import web_context
 from kvstore.client import Client, mesh
-from kvstore.mesh.status.summary import sections
+from kvstore.extensions.mesh.status.summary import sections
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy

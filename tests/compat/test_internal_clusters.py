@@ -22,16 +22,16 @@ import dns.rcode
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from kvstore.agent.config import GatewayConfig, ListenAddress, MeshConfig, ServiceConfig
-from kvstore.agent.envoy.members import Members
-from kvstore.agent.gateway import bootstrap as gateway
-from kvstore.agent.sidecar import bootstrap as sidecar
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.mesh.envoy.messages import finished
-from kvstore.mesh.envoy.names import INTERNAL_CLUSTERS, PROXY
-from kvstore.mesh.envoy.resources import BuildResult, ResourceType
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.agent.envoy.members import Members
+from kvstore.extensions.mesh.agent.gateway import bootstrap as gateway
+from kvstore.extensions.mesh.agent.sidecar import bootstrap as sidecar
+from kvstore.extensions.mesh.envoy.messages import finished
+from kvstore.extensions.mesh.envoy.names import INTERNAL_CLUSTERS, PROXY
+from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.sample_mesh import services

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.jwks import limits
-from kvstore.agent.jwks.cache import JwksCache
 from kvstore.client import Client, mesh
-from kvstore.mesh.envoy import tokens
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.agent.jwks import limits
+from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
+from kvstore.extensions.mesh.envoy import tokens
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer

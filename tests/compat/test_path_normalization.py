@@ -20,7 +20,7 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from tests.support.checking_gateway import STAFF, Edited, Site, custom, resource, route
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway

@@ -14,16 +14,16 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.model import AnyDocument
-from kvstore.mesh.policies import Policies
-from kvstore.mesh.reauthorization import ActiveRules, OpenStream
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 pytestmark = pytest.mark.compat
 

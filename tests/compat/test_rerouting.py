@@ -14,7 +14,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from tests.support.checking_gateway import (
     PROVIDERS,
     STAFF,

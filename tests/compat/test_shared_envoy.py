@@ -16,9 +16,9 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.agent.sidecar.outbound import offset_port
 from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
+from kvstore.extensions.mesh.agent.sidecar.outbound import offset_port
 from tests.compat.test_sidecars import STRICT, Load, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.servers import Cluster, free_ports

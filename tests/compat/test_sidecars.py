@@ -17,12 +17,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
-from kvstore.mesh.common_types import TLS_MODE
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
+from kvstore.extensions.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
 from tests.support.servers import Cluster, free_ports, make_cluster

@@ -22,11 +22,11 @@ from typing import Any, Final
 import pytest
 
 from kvstore.agent.config import ServiceConfig
-from kvstore.agent.transparent.dedicated import DedicatedNetwork
-from kvstore.agent.transparent.limits import GROUP, LISTEN_PORT
-from kvstore.agent.transparent.rules import NamespaceConfig
 from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
+from kvstore.extensions.mesh.agent.transparent.dedicated import DedicatedNetwork
+from kvstore.extensions.mesh.agent.transparent.limits import GROUP, LISTEN_PORT
+from kvstore.extensions.mesh.agent.transparent.rules import NamespaceConfig
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.checks.thresholds import ProbeVerdict

@@ -15,7 +15,6 @@ from unittest.mock import patch
 import click
 from click.testing import CliRunner
 
-from kvstore.agent.importer.zookeeper_client import parse_ensemble
 from kvstore.cli.command_table import COMMANDS
 from kvstore.cli.commands.txn import parse_compare, parse_operation, split_words
 from kvstore.cli.context import Session
@@ -23,6 +22,7 @@ from kvstore.cli.exits import CliError
 from kvstore.cli.main import cli
 from kvstore.client.errors import ConnectError
 from kvstore.client.txn import Txn
+from kvstore.extensions.zookeeper.importer.client import parse_ensemble
 from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk

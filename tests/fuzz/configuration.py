@@ -18,10 +18,10 @@ from kvstore.base.go_values import (
     parse_int,
     parse_list,
 )
-from kvstore.cli.consul_config.files import Definitions, parse_definitions
-from kvstore.cli.consul_config.services import services_of
 from kvstore.cli.options import DURATION
 from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
+from kvstore.extensions.consul.config_files.services import services_of
 from kvstore.frontends.grpc.address import ListenError, _split
 from kvstore.server.config import build_config
 from kvstore.server.flags import FLAGS_BY_NAME

@@ -6,27 +6,27 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from kvstore.frontends.consul.body_fields import AGENT_SERVICE, read
-from kvstore.frontends.consul.catalog_operations import ObjectOperation, PendingCatalog
-from kvstore.frontends.consul.check_definitions import parse_service_checks
-from kvstore.frontends.consul.check_states import after_check_update, checks_of, with_checks
-from kvstore.frontends.consul.filtering import HEALTH_SERVICE, read_filter
-from kvstore.frontends.consul.kv_operations import (
+from kvstore.extensions.consul.body_fields import AGENT_SERVICE, read
+from kvstore.extensions.consul.catalog_operations import ObjectOperation, PendingCatalog
+from kvstore.extensions.consul.check_definitions import parse_service_checks
+from kvstore.extensions.consul.check_states import after_check_update, checks_of, with_checks
+from kvstore.extensions.consul.filtering import HEALTH_SERVICE, read_filter
+from kvstore.extensions.consul.kv_operations import (
     TREES,
     VERBS,
     KvOperation,
     PendingKeys,
     PreconditionError,
 )
-from kvstore.frontends.consul.kv_store import transaction
-from kvstore.frontends.consul.nodes import ConsulNode
-from kvstore.frontends.consul.prepared_queries import find_query, read_query, stored_query
-from kvstore.frontends.consul.request import json_of
-from kvstore.frontends.consul.sessions import read_session
-from kvstore.frontends.consul.txn import read_operations
+from kvstore.extensions.consul.kv_store import transaction
+from kvstore.extensions.consul.model.keys import ConsulEntry, Session, StoredEntry, new_id
+from kvstore.extensions.consul.model.services import instance_of, service_of
+from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.prepared_queries import find_query, read_query, stored_query
+from kvstore.extensions.consul.request import json_of
+from kvstore.extensions.consul.sessions import read_session
+from kvstore.extensions.consul.txn import read_operations
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.consul import instance_of, service_of
-from kvstore.model.consul_keys import ConsulEntry, Session, StoredEntry, new_id
 from kvstore.model.instances import Status, check, decode, encode
 from kvstore.model.names import ValidationError
 from tests.fuzz.registry import Target, stateless

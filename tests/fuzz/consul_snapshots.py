@@ -7,8 +7,9 @@ import json
 
 import msgpack
 
-from kvstore.frontends.consul.nodes import ConsulNode
-from kvstore.frontends.consul.snapshot_archive import (
+from kvstore.extensions.consul.model.services import instance_of
+from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.snapshot_archive import (
     KEY,
     NODE,
     QUERY,
@@ -19,8 +20,7 @@ from kvstore.frontends.consul.snapshot_archive import (
     read_records,
     write_archive,
 )
-from kvstore.frontends.consul.snapshot_state import validate
-from kvstore.model.consul import instance_of
+from kvstore.extensions.consul.snapshot_state import validate
 from kvstore.model.instances import encode
 from kvstore.model.names import ValidationError
 from tests.fuzz.registry import Target, stateless

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from xml.etree import ElementTree
 
-from kvstore.frontends.eureka.formats import JSON, XML
-from kvstore.frontends.eureka.request import read_json
-from kvstore.frontends.eureka.xmltext import read_xml
-from kvstore.model.eureka import from_eureka, to_eureka
+from kvstore.extensions.eureka.formats import JSON, XML
+from kvstore.extensions.eureka.model import from_eureka, to_eureka
+from kvstore.extensions.eureka.request import read_json
+from kvstore.extensions.eureka.xmltext import read_xml
 from kvstore.model.instances import ValidationError, check, decode, encode
 from kvstore.model.names import check_instance_id, check_label
 from tests.fuzz.registry import Feed, Target, stateless

@@ -10,12 +10,12 @@ import msgpack
 
 from kvstore.base.strict_yaml import DocumentError
 from kvstore.errors import EtcdError
-from kvstore.mesh.quotas.file import read_callers
-from kvstore.mesh.quotas.index import PlanIndex
-from kvstore.mesh.quotas.ledger import Ledger
-from kvstore.mesh.quotas.names import client_key, plan_key, quota_key, usage_key
-from kvstore.mesh.quotas.records import ApiKey, Client, Limit, encode_client
-from kvstore.mesh.quotas.usage import add, counted
+from kvstore.extensions.mesh.quotas.file import read_callers
+from kvstore.extensions.mesh.quotas.index import PlanIndex
+from kvstore.extensions.mesh.quotas.ledger import Ledger
+from kvstore.extensions.mesh.quotas.names import client_key, plan_key, quota_key, usage_key
+from kvstore.extensions.mesh.quotas.records import ApiKey, Client, Limit, encode_client
+from kvstore.extensions.mesh.quotas.usage import add, counted
 from tests.fuzz.registry import RejectedError, Target, stateless
 
 __all__ = ("TARGETS",)
@@ -34,7 +34,7 @@ def _plan_cache() -> PlanIndex:
 
 
 def _check(data: bytes) -> None:
-    from kvstore.frontends.ext_authz.authorizer import Authorizer
+    from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
     from kvstore.pb.authorization_pb2 import CheckResponse
 
     node: Any = SimpleNamespace(clock=lambda: 1.0, wall_ms=lambda: 1)
@@ -47,7 +47,7 @@ def _check(data: bytes) -> None:
 
 
 def _check_requests() -> list[bytes]:
-    from tests.unit.frontends.ext_authz.cluster import check_request
+    from tests.unit.extensions.mesh.ext_authz.cluster import check_request
 
     key = _KEY.decode()
     return [
@@ -59,7 +59,7 @@ def _check_requests() -> list[bytes]:
 
 
 def _grants(data: bytes) -> None:
-    from kvstore.frontends.ext_authz.grant_server import decode_request
+    from kvstore.extensions.mesh.ext_authz.grant_server import decode_request
 
     try:
         request = msgpack.unpackb(data)

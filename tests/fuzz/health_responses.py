@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.model.checks.consul import check_from_consul
+from kvstore.extensions.consul.model.checks import check_from_consul
 from kvstore.model.checks.grpc_health import GrpcStatusError, NotGrpcError
 from kvstore.model.checks.http_body import decode_body
 from kvstore.model.checks.limits import OUTPUT_BYTES_MAX

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.agent.jwks.discovery import KeyFetchError, jwks_uri_of, public_keys
+from kvstore.extensions.mesh.agent.jwks.discovery import KeyFetchError, jwks_uri_of, public_keys
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)

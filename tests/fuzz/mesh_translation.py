@@ -10,9 +10,9 @@ import json
 from importlib.util import find_spec
 from pathlib import Path
 
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
 from tests.fuzz.mesh import WORDS
 from tests.fuzz.registry import RejectedError, Target, stateless
@@ -25,9 +25,9 @@ _FIELDS = Path(__file__).parents[1] / "compat" / "every_field.yaml"
 def _feed_resources(data: bytes) -> None:
     """Generates all xDS resources that a sidecar, a gateway and a proxyless gRPC client can
     request."""
-    from kvstore.mesh.envoy.node_metadata import client_of_node
-    from kvstore.mesh.envoy.resources import ResourceType
-    from kvstore.mesh.envoy.translation import Translation
+    from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
+    from kvstore.extensions.mesh.envoy.resources import ResourceType
+    from kvstore.extensions.mesh.envoy.translation import Translation
     from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 
     found = read(data, "f", Scope("shop"))
@@ -61,9 +61,9 @@ def _feed_resources(data: bytes) -> None:
 
 def _feed_node(data: bytes) -> None:
     """Requests a resource name as every type, for a client with the given node metadata."""
-    from kvstore.mesh.envoy.node_metadata import Dialect, client_of_node
-    from kvstore.mesh.envoy.resources import ResourceType
-    from kvstore.mesh.envoy.translation import Translation
+    from kvstore.extensions.mesh.envoy.node_metadata import Dialect, client_of_node
+    from kvstore.extensions.mesh.envoy.resources import ResourceType
+    from kvstore.extensions.mesh.envoy.translation import Translation
     from tests.support.sample_mesh import SHOP
 
     name, _, node = data.partition(b"\n")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 
-from kvstore.frontends.dns.remote_cache import read_instances, read_query_result
-from kvstore.frontends.federation.response_parser import BadResponseError, ResponseParser
+from kvstore.extensions.consul.dns.remote_cache import read_instances, read_query_result
+from kvstore.extensions.consul.federation.response_parser import BadResponseError, ResponseParser
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from tests.fuzz.registry import Target, stateless
 from tests.support.fake_consul import FakeConsul
+from tests.unit.extensions.consul.federation.test_response_parser import RESPONSES
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness
-from tests.unit.frontends.federation.test_response_parser import RESPONSES
 
 __all__ = ("TARGETS",)
 

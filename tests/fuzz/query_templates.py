@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore.extensions.consul.model.prepared_queries import QuerySelector, find_query, read_query
 from kvstore.model.foreign_names import label_of
 from kvstore.model.names import ValidationError
-from kvstore.model.prepared_queries import QuerySelector, find_query, read_query
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from opentelemetry.trace import get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from kvstore.server.tracing.requests import sampled_flag
+from kvstore.extensions.tracing.requests import sampled_flag
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)

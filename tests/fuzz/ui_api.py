@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from kvstore.frontends.ui.registration import read_instance
-from kvstore.frontends.ui.request import read_query
-from kvstore.frontends.ui.response import UiApiError
-from kvstore.frontends.ui.routes import ROUTES
+from kvstore.extensions.ui.registration import read_instance
+from kvstore.extensions.ui.request import read_query
+from kvstore.extensions.ui.response import UiApiError
+from kvstore.extensions.ui.routes import ROUTES
 from kvstore.model.instances import ValidationError, decode, encode
 from kvstore.model.names import InstanceName
 from tests.fuzz.registry import Target, stateless

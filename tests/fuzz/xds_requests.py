@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvstore.errors import EtcdError
-from kvstore.mesh.envoy.resources import ResourceType
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.policies import Policies
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.support.sample_mesh import SHOP
 
@@ -22,9 +22,9 @@ def _feed(sotw: bool) -> Feed:
     """Returns a feed that sends length-prefixed requests on one stream and reads all responses."""
 
     def feed(data: bytes) -> None:
-        from kvstore.frontends.xds.cache import ResourceCache
-        from kvstore.frontends.xds.stream import XdsStream
-        from kvstore.mesh.envoy.translation import Translation
+        from kvstore.extensions.mesh.envoy.translation import Translation
+        from kvstore.extensions.mesh.xds.cache import ResourceCache
+        from kvstore.extensions.mesh.xds.stream import XdsStream
 
         translation = Translation(Policies(()), SHOP)
         cache = ResourceCache()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore.extensions.zookeeper.model import curator_names, from_curator, from_dubbo, to_curator
 from kvstore.model.instances import Instance, ValidationError, decode, encode
 from kvstore.model.names import check_instance_id, check_label
-from kvstore.model.zookeeper import curator_names, from_curator, from_dubbo, to_curator
 from tests.fuzz.registry import Target, stateless
 from tests.support.discovery_nodes import DUBBO_APPLICATION, SPRING, dubbo_url
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 
-from kvstore.frontends.zookeeper.jute import JuteError, decode_connect, decode_request
+from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
 from tests.fuzz.registry import Target, stateless
 from tests.support import zookeeper_frames as frames
 from tests.support.raw_zookeeper import RawZooKeeper

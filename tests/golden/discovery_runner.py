@@ -22,10 +22,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.frontends.xds.delta import DeltaRequest, DeltaSession
-from kvstore.frontends.xds.session import WILDCARD_TYPES, XdsSession
-from kvstore.frontends.xds.sotw import SotwRequest, SotwSession
-from kvstore.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
+from kvstore.extensions.mesh.xds.session import WILDCARD_TYPES, XdsSession
+from kvstore.extensions.mesh.xds.sotw import SotwRequest, SotwSession
 from tests.support.discovery_model import NOTHING, ModelResource
 
 KINDS = dict(zip(("cluster", "endpoints", "listener", "routes"), ResourceType, strict=True))

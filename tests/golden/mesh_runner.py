@@ -12,11 +12,11 @@ from typing import Any
 import yaml
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.mesh.envoy.node_metadata import XdsClient
-from kvstore.mesh.envoy.resources import Reference, Resource, ResourceType
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.model import AnyDocument
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
+from kvstore.extensions.mesh.envoy.resources import Reference, Resource, ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ServiceName
 
 _MAPS = ("json_format", "typed_per_filter_config", "context_extensions", "policies")

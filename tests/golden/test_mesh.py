@@ -16,8 +16,8 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.names import Scope
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.names import Scope
 from tests.golden.mesh_runner import render
 from tests.support.sample_mesh import SHOP, sidecar
 

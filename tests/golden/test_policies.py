@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mesh.proxies import Proxy, RejectedResource, ResourceStatus
+from kvstore.extensions.mesh.proxies import Proxy, RejectedResource, ResourceStatus
 from tests.golden.runner import check
 from tests.support.member_thread import MemberThread, member_thread
 

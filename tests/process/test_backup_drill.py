@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backups.destination import open_destination
 from kvstore.client import Client, KvError, WatchCompacted
+from kvstore.extensions.backups.destination import open_destination
 from tests.support.builds import ROOT
 from tests.support.command import kvstore
 from tests.support.s3 import AWS_ENVIRONMENT, s3_server

@@ -15,7 +15,7 @@ from kvstore.client.registry import Instance
 from tests.support.command import kvstore
 from tests.support.servers import KVSTORE, Cluster, Server, free_ports, make_cluster
 from tests.support.time_limits import until
-from tests.unit.backups.kit import write_keys
+from tests.unit.extensions.backups.kit import write_keys
 
 pytestmark = pytest.mark.process
 

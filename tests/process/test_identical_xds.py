@@ -25,7 +25,7 @@ from envoy.service.discovery.v3.ads_pb2_grpc import AggregatedDiscoveryServiceSt
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
 from kvstore.client import Client, mesh
-from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.resources import ResourceType
 from tests.support.builds import ROOT, environment
 from tests.support.envoys import Envoy, envoy, identity
 from tests.support.policies.generator import Generator

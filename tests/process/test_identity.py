@@ -17,8 +17,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvstore.agent.identity import Identity, IdentityFiles
 from kvstore.client.aio import AsyncClient
+from kvstore.extensions.mesh.agent.identity import Identity, IdentityFiles
 from kvstore.security.certificates import private_pem
 from tests.support.certificates import CertificateAuthority
 from tests.support.servers import Cluster, free_ports, make_cluster

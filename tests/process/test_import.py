@@ -15,12 +15,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.agent.importer.eureka import EurekaSource
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.importer.importer import Importer
 from kvstore.agent.importer.plan import ImportPlan
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
+from kvstore.extensions.eureka.importer import EurekaSource
 from kvstore.server.daemon import READY_LINE
 from tests.support import time_limits
 from tests.support.builds import environment

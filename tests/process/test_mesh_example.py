@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.exits import StartError
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from tests.support.builds import ROOT
 from tests.support.tools import require
 

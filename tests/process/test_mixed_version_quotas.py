@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import Client, NotSupportedError, gateway
 from tests.support import commits
 from tests.support.servers import make_cluster
-from tests.unit.frontends.ext_authz.cluster import CHECK, check_request, decode_response
+from tests.unit.extensions.mesh.ext_authz.cluster import CHECK, check_request, decode_response
 
 pytestmark = pytest.mark.process
 

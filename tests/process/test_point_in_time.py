@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 from kvstore.cli import prefix_restore
 from kvstore.cli.main import cli
 from kvstore.cli.prefix_restore import Action, PrefixOptions, apply, compare
-from kvstore.cli.restore_target import target_of
 from kvstore.client import Client
+from kvstore.extensions.backups.cli.restore_target import target_of
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.time_marks import format_time
 from kvstore.testing import TemporaryCluster

@@ -13,7 +13,7 @@ import pytest
 from kvstore.client import Client, gateway
 from tests.support.servers import make_cluster
 from tests.support.third_party import leader_of
-from tests.unit.frontends.ext_authz.cluster import CHECK, check_request, decode_response
+from tests.unit.extensions.mesh.ext_authz.cluster import CHECK, check_request, decode_response
 
 pytestmark = pytest.mark.process
 

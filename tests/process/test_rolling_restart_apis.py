@@ -31,7 +31,7 @@ from tests.support.servers import Server, free_ports, make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
-from tests.unit.frontends.eureka.eureka import record
+from tests.unit.extensions.eureka.eureka import record
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 

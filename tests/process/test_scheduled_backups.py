@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backups.destination import open_destination
-from kvstore.backups.manifest import Manifest, new_name
 from kvstore.client import Client
+from kvstore.extensions.backups.destination import open_destination
+from kvstore.extensions.backups.manifest import Manifest, new_name
 from kvstore.store.backup.time_marks import format_time
 from tests.support import commits
 from tests.support.command import kvstore

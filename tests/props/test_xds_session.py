@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.mesh.envoy.resources import Reference
+from kvstore.extensions.mesh.envoy.resources import Reference
 from tests.support.discovery_model import (
     CLUSTER,
     ENDPOINTS,
@@ -23,7 +23,7 @@ from tests.support.discovery_model import (
 @pytest.fixture(autouse=True)
 def _remembering(monkeypatch: pytest.MonkeyPatch) -> None:
     """Enables the code path for route tables with many clusters for all route tables."""
-    monkeypatch.setattr("kvstore.frontends.xds.session.MANY_RESOURCES", 1)
+    monkeypatch.setattr("kvstore.extensions.mesh.xds.session.MANY_RESOURCES", 1)
 
 
 SEEDS = int(os.environ.get("KVSTORE_XDS_SEEDS", "100"))

@@ -15,10 +15,10 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.base.listeners import ReservedFiles
+from kvstore.extensions.zookeeper import session as zookeeper
+from kvstore.extensions.zookeeper import watches as zookeeper_watches
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.grpc.services.watch import WatchService
-from kvstore.frontends.zookeeper import session as zookeeper
-from kvstore.frontends.zookeeper import watches as zookeeper_watches
 from kvstore.registry.catalog import CatalogEntry as InstanceEntry
 from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.feeds import Feed

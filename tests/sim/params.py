@@ -502,7 +502,7 @@ def _znodes(params: Params, rng: Prng) -> None:
     if rng.chance(1, 3):
         # Most commits then have too many changes to list, so their events are replayed.
         params.bounds["kvstore.store.statemachine.write_txn.CHANGES_MAX"] = rng.pick((2, 6))
-        params.bounds["kvstore.frontends.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
+        params.bounds["kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
 
 
 _VARIANTS: Final = {

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.metrics import Metrics
+from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.services.method_table import build_api
-from kvstore.frontends.zookeeper.server import ZooKeeperServer
 from kvstore.registry.registry import Registry
 from kvstore.server.shutdown import until
 from kvstore.store.node.config import NodeConfig

@@ -45,7 +45,7 @@ def replacements(rng: Prng) -> Sequence[tuple[str, Any]]:
 
     passwords = SimpleNamespace(token_bytes=lambda _size: new_letters().encode())
     return (
-        ("kvstore.frontends.zookeeper.session.secrets", passwords),
+        ("kvstore.extensions.zookeeper.session.secrets", passwords),
         ("kvstore.security.passwords._load_bcrypt", library),
         ("kvstore.frontends.grpc.logins.new_letters", new_letters),
         ("kvstore.frontends.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from kvstore.frontends.zookeeper import jute
+from kvstore.extensions.zookeeper import jute
 from tests.sim.client_network import ClientNetwork
 
 if TYPE_CHECKING:
-    from kvstore.frontends.zookeeper.session import Session
+    from kvstore.extensions.zookeeper.session import Session
     from tests.sim.process import Process
 
 __all__ = ("Connection",)

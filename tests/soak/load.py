@@ -24,9 +24,9 @@ from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from benchmarks.generator.connection import ConnectionLostError
 from kvstore.client import Client, KvError
 from kvstore.client.registry import Instance
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.xds.limits import REQUEST_CACHE_SIZE
 from kvstore.frontends.dns.limits import CACHE_NAMES_MAX
-from kvstore.frontends.xds.limits import REQUEST_CACHE_SIZE
-from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.registry.limits import RECENT_DELTAS
 
 SERVICES = [f"app-{number}" for number in range(20)]

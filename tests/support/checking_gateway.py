@@ -10,9 +10,9 @@ from typing import Any
 from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
-from kvstore.mesh.envoy.messages import finished
-from kvstore.mesh.envoy.resources import BuildResult, ResourceType
-from kvstore.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.envoy.messages import finished
+from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
 from tests.support.gateways import Gateway
 from tests.support.issuers import Issuer
 from tests.support.time_limits import until

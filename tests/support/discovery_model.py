@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from kvstore.frontends.xds.ack_state import ABSENT
-from kvstore.frontends.xds.delta import DeltaRequest, DeltaSession
-from kvstore.frontends.xds.session import WILDCARD, Push, XdsSession
-from kvstore.frontends.xds.sotw import SotwRequest, SotwSession
-from kvstore.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.xds.ack_state import ABSENT
+from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
+from kvstore.extensions.mesh.xds.session import WILDCARD, Push, XdsSession
+from kvstore.extensions.mesh.xds.sotw import SotwRequest, SotwSession
 
 CLUSTER, ENDPOINTS, LISTENER, ROUTES = ResourceType
 WILD = (CLUSTER, LISTENER)

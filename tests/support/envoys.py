@@ -122,7 +122,7 @@ class _Stream:
     def identify(self, request: Any, dialect: str) -> None:
         from google.protobuf.json_format import MessageToDict
 
-        from kvstore.mesh.envoy.node_metadata import Dialect, client_of_node
+        from kvstore.extensions.mesh.envoy.node_metadata import Dialect, client_of_node
 
         node = request.node
         self.xds_client = client_of_node(
@@ -134,7 +134,7 @@ class _Stream:
         )
 
     def lookup(self, kind: str, name: str) -> Any:
-        from kvstore.mesh.envoy.resources import ResourceType
+        from kvstore.extensions.mesh.envoy.resources import ResourceType
 
         (found,) = (each for each in ResourceType if each.endswith(f".{kind}"))
         return self.server.translation.build(found, name, self.xds_client)
@@ -173,7 +173,7 @@ class _DeltaStream(_Stream):
     def _secrets(self, names: list[str]) -> Iterator[Any]:
         from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryResponse
 
-        from kvstore.frontends.xds.messages import secrets
+        from kvstore.extensions.mesh.xds.messages import secrets
 
         for each in secrets(names, 1, "test"):
             self.unacked += 1

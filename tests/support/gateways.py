@@ -9,11 +9,11 @@ from typing import Any
 
 from grpc import StatusCode
 
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.model import AnyDocument
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.sample_mesh import services

@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 import grpc.experimental
 
-from kvstore.mesh.proxyless.bootstrap import CertificatePaths, XdsServer, bootstrap
+from kvstore.extensions.mesh.proxyless.bootstrap import CertificatePaths, XdsServer, bootstrap
 from tests.support.certificates import IssuedCertificate
 
 __all__ = ("ProxylessClient", "Shop", "buy")

@@ -11,10 +11,10 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.frontends.ext_authz.service import QuotaService
+from kvstore.extensions.mesh.common_types import GATEWAY_LABELS, TLS_MODE
+from kvstore.extensions.mesh.ext_authz.service import QuotaService
+from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
-from kvstore.mesh.common_types import GATEWAY_LABELS, TLS_MODE
-from kvstore.mesh.proxies import Proxy
 from kvstore.model.names import ServiceName
 from tests.support import token_kinds
 from tests.unit.frontends.grpc.serving import LoopThread, transport

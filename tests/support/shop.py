@@ -12,7 +12,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from kvstore.mesh.traffic_stats import Callee, RequestStats, TrafficReport, report_key, write_report
+from kvstore.extensions.mesh.traffic_stats import (
+    Callee,
+    RequestStats,
+    TrafficReport,
+    report_key,
+    write_report,
+)
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.model.times import rfc3339

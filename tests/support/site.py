@@ -13,10 +13,10 @@ from typing import Any
 
 from aiohttp import web
 
+from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.health import HealthChecks
-from kvstore.frontends.ui.mount import WebUiMount
 from tests.support.frontends import Frontends, http_frontends
 
 __all__ = ("site",)

@@ -22,8 +22,8 @@ WALL = {
 ALLOWED = {
     # Log lines have timestamps, and rotated files are named and deleted by date.
     "kvstore/server/logging.py": 3,
-    "kvstore/audit/file.py": 1,
-    "kvstore/audit/log.py": 1,
+    "kvstore/extensions/audit/file.py": 1,
+    "kvstore/extensions/audit/log.py": 1,
     # The log time in expiry entries timestamps the journal but does not expire anything.
     "kvstore/store/node/lifecycle.py": 1,
     # Display only: the time of a health check and the age of files and events.
@@ -33,28 +33,28 @@ ALLOWED = {
     "kvstore/agent/confinement.py": 1,
     # Shown to users: a condition's `lastTransitionTime`, and whether a token in `mesh explain`
     # has expired.
-    "kvstore/frontends/grpc/services/mesh_status.py": 1,
-    "kvstore/frontends/grpc/services/mesh_queries.py": 1,
+    "kvstore/extensions/mesh/services/status.py": 1,
+    "kvstore/extensions/mesh/services/queries.py": 1,
     # `kvstore doctor` compares the members' clocks with this host's, and reports expiry dates.
-    "kvstore/cli/doctor/collection.py": 1,
-    "kvstore/cli/doctor/probe.py": 2,
-    "kvstore/cli/doctor/scraping.py": 2,
+    "kvstore/extensions/doctor/collection.py": 1,
+    "kvstore/extensions/doctor/probe.py": 2,
+    "kvstore/extensions/doctor/scraping.py": 2,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/replays.py": 1,
     # Spans have timestamps.
-    "kvstore/server/tracing/requests.py": 1,
+    "kvstore/extensions/tracing/requests.py": 1,
     # A saved backup records when it was taken.
     "kvstore/cli/commands/snapshot.py": 1,
     # So does a scheduled one, and after a restart that gives the age of the last backup.
-    "kvstore/backups/job_process.py": 2,
+    "kvstore/extensions/backups/job_process.py": 2,
     # Recognizes backups that are dated in the future.
-    "kvstore/backups/selection.py": 1,
+    "kvstore/extensions/backups/selection.py": 1,
     # A restored or mirrored ZooKeeper node gets a modification time, as after a client's write.
-    "kvstore/frontends/zookeeper/key_copies.py": 2,
+    "kvstore/extensions/zookeeper/key_copies.py": 2,
     # The source of wall time, which the simulator replaces.
     "kvstore/store/node/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
-    "kvstore/agent/identity.py": 1,
+    "kvstore/extensions/mesh/agent/identity.py": 1,
     "kvstore/agent/kubernetes/exec_plugin.py": 1,
     "kvstore/frontends/grpc/authentication.py": 1,
     "kvstore/client/tls_diagnostics.py": 1,

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from kvstore.base.faults import CHOICES, POINTS
-from kvstore.mesh.proxyless.bootstrap import XdsServer, bootstrap
+from kvstore.extensions.mesh.proxyless.bootstrap import XdsServer, bootstrap
 from tests.support.servers import free_ports
 from tests.support.time_limits import within_s
 

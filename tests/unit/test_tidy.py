@@ -21,8 +21,13 @@ STORE = {
     f"kvstore.store.{name}"
     for name in ("storage", "statemachine", "backup", "watch", "node", "peers")
 }
-BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.registry"}
-BELOW_FRONTENDS |= {"kvstore.store.node", "kvstore.audit"}
+BELOW_FRONTENDS = {
+    "kvstore.model",
+    "kvstore.security",
+    "kvstore.extensions.mesh",
+    "kvstore.registry",
+}
+BELOW_FRONTENDS |= {"kvstore.store.node", "kvstore.extensions.audit"}
 PACKAGES: dict[str, set[str]] = {
     "raft": set(),
     "kvstore.errors": set(),
@@ -30,52 +35,57 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.base": set(),
     "kvstore.model": set(),
     "kvstore.security": set(),
-    "kvstore.audit": {"kvstore.model"},
+    "kvstore.extensions.audit": {"kvstore.model"},
     "kvstore.store.storage": {"raft"},
     "kvstore.store.statemachine": {"raft", "kvstore.store.storage"},
     "kvstore.store.backup": {"kvstore.store.statemachine", "kvstore.store.storage"},
     "kvstore.store.watch": {"kvstore.store.statemachine"},
     "kvstore.store.node": {"raft"} | STORE - {"kvstore.store.peers"},
     "kvstore.store.peers": {"raft", "kvstore.security"} | STORE,
-    "kvstore.backups": {"kvstore.security"} | STORE - {"kvstore.store.peers"},
+    "kvstore.extensions.backups": {"kvstore.security"} | STORE - {"kvstore.store.peers"},
     "kvstore.registry": {
-        "kvstore.audit",
+        "kvstore.extensions.audit",
         "kvstore.model",
         "kvstore.store.statemachine",
         "kvstore.store.node",
     },
-    "kvstore.mesh": {"kvstore.model"},
-    "kvstore.frontends.federation": {"kvstore.security"},
+    "kvstore.extensions.mesh": {"kvstore.model"},
+    "kvstore.extensions.consul.federation": {"kvstore.security"},
     "kvstore.frontends.grpc": BELOW_FRONTENDS,
     "kvstore.frontends.http": {
         *BELOW_FRONTENDS,
         "kvstore.frontends.grpc",
-        "kvstore.frontends.federation",
+        "kvstore.extensions.consul.federation",
     },
     "kvstore.client": {"kvstore.model"},
     "kvstore.integrations": {"kvstore.model", "kvstore.client"},
-    "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.client"},
-    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.backups", "kvstore.frontends"},
+    "kvstore.agent": {
+        "kvstore.model",
+        "kvstore.security",
+        "kvstore.extensions.mesh",
+        "kvstore.client",
+    },
+    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.extensions.backups", "kvstore.frontends"},
     "kvstore.testing": {"kvstore.client", "kvstore.server"},
     "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
     | {"kvstore.frontends", "kvstore.client", "kvstore.agent", "kvstore.server"}
     # The CLI inspects the data files of stopped members.
-    | {"kvstore.store.storage", "kvstore.backups"},
+    | {"kvstore.store.storage", "kvstore.extensions.backups"},
 }
 SHARED_FRONTENDS = {
     "kvstore.frontends.grpc",
     "kvstore.frontends.http",
-    "kvstore.frontends.federation",
+    "kvstore.extensions.consul.federation",
 }
 """The packages that all front ends may import. The other front ends are independent of each
 other."""
 for frontend in ("consul", "dns", "eureka", "etcd_json", "ui", "xds"):
     PACKAGES[f"kvstore.frontends.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
-PACKAGES["kvstore.frontends.ui"] |= {"kvstore.backups"}
-PACKAGES["kvstore.frontends.ext_authz"] = (
+PACKAGES["kvstore.extensions.ui"] |= {"kvstore.extensions.backups"}
+PACKAGES["kvstore.extensions.mesh.ext_authz"] = (
     BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.statemachine"}
 )
-PACKAGES["kvstore.frontends.zookeeper"] = PACKAGES["kvstore.frontends.ext_authz"] | {
+PACKAGES["kvstore.extensions.zookeeper"] = PACKAGES["kvstore.extensions.mesh.ext_authz"] | {
     "kvstore.store.watch"
 }
 FUNCTION_LINES_MAX = 100
@@ -292,7 +302,7 @@ def test_functions_have_limited_length() -> None:
     assert not long, "\n".join(long)
 
 
-PURE = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/mesh")
+PURE = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/extensions/mesh")
 PURE_MODULES = {
     "kvstore/model": (
         "consul",
@@ -308,8 +318,8 @@ PURE_MODULES = {
     "kvstore/model/checks": ("limits", "spec", "thresholds"),
     "kvstore/registry": ("lifecycle", "liveness", "self_preservation"),
     "kvstore/frontends/dns": ("answers", "cache", "limits", "records", "settings", "wire"),
-    "kvstore/frontends/zookeeper": ("jute", "messages"),
-    "kvstore/frontends/consul": (
+    "kvstore/extensions/zookeeper": ("jute", "messages"),
+    "kvstore/extensions/consul": (
         "body_fields",
         "check_definitions",
         "check_states",

@@ -13,20 +13,20 @@ from typing import Any, BinaryIO
 
 import click
 
-from kvstore.backups.objects import is_url
-from kvstore.cli.backup_sources import (
+from kvstore.cli.commands.snapshot_prefix import restore_prefix
+from kvstore.cli.context import Session, single_argument
+from kvstore.cli.exits import ERROR, IO, CliError, bad_args
+from kvstore.cli.options import CleanUpCommand, ClientGroup
+from kvstore.cli.signals import termination_interrupts
+from kvstore.extensions.backups.cli.restore_target import read_backup, target_of, target_options
+from kvstore.extensions.backups.cli.sources import (
     BackupSource,
     backup_errors,
     backup_options,
     source_options,
     warn,
 )
-from kvstore.cli.commands.snapshot_prefix import restore_prefix
-from kvstore.cli.context import Session, single_argument
-from kvstore.cli.exits import ERROR, IO, CliError, bad_args
-from kvstore.cli.options import CleanUpCommand, ClientGroup
-from kvstore.cli.restore_target import read_backup, target_of, target_options
-from kvstore.cli.signals import termination_interrupts
+from kvstore.extensions.backups.objects import is_url
 from kvstore.server.urls import BadUrlError, check_advertised
 
 __all__ = (

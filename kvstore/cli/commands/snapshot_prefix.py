@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvstore.base.sanitize import escape_unprintable
-from kvstore.cli.backup_sources import BackupSource, source_options
 from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand
-from kvstore.cli.restore_target import read_backup, target_of, target_options
+from kvstore.extensions.backups.cli.restore_target import read_backup, target_of, target_options
+from kvstore.extensions.backups.cli.sources import BackupSource, source_options
 
 if TYPE_CHECKING:
     from kvstore.cli.prefix_restore import Difference

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.agent.envoy.addresses import is_ip
 from kvstore.cli.exits import CliError
 from kvstore.cli.service_output.arguments import EVERY_NAMESPACE
 from kvstore.client.registry.results import AckSummary, DrainResult
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Instance, Selection, Status
+from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
 
 if TYPE_CHECKING:
     from kvstore.client.blocking import Client

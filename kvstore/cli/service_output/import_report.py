@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvstore.agent.importer.keys import KeyCopyResult
 from kvstore.agent.importer.plan import ImportPlan, display_name
 from kvstore.cli.go_format import to_json
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.columns import sanitize
 from kvstore.cli.service_output.present import print_notes
+from kvstore.extensions.consul.importer.keys import KeyCopyResult
 
 __all__ = ("ImportReporter",)
 

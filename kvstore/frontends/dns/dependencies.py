@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from kvstore.frontends.dns.remote_cache import RemoteDependency
+    from kvstore.extensions.consul.dns.remote_cache import RemoteDependency
     from kvstore.model.names import ServiceName
     from kvstore.registry.catalog import Catalog
 

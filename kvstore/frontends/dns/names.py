@@ -28,7 +28,7 @@ from kvstore.model.foreign_names import label_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 
 if TYPE_CHECKING:
-    from kvstore.frontends.dns.query_execution import QueryExecution
+    from kvstore.extensions.consul.dns.query_execution import QueryExecution
 
 __all__ = (
     "ParsedName",

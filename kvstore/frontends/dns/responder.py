@@ -10,6 +10,10 @@ from dns.rcode import Rcode
 from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
+from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
+from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
+from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.dns.aliases import follow_aliases
 from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
@@ -29,9 +33,6 @@ from kvstore.frontends.dns.limits import (
 )
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
-from kvstore.frontends.dns.other_datacenters import RemoteAnswerBuilder
-from kvstore.frontends.dns.prepared_queries import PreparedQueries
-from kvstore.frontends.dns.remote_cache import RemoteCache, RemoteService
 from kvstore.frontends.dns.reverse import ReverseIndex, Run
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.ttl_tracker import TtlTracker
@@ -46,7 +47,6 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
-from kvstore.frontends.federation.datacenters import Datacenters
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import AuthState

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 
 from prometheus_client.registry import Collector
 
-from kvstore.audit.log import AuditLog
-from kvstore.audit.settings import DENIED
+from kvstore.extensions.audit.log import AuditLog
+from kvstore.extensions.audit.settings import DENIED
+from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.dns.remote_cache import RemoteCache
+from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.dns.authorization import UserSource
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
-from kvstore.frontends.dns.prepared_queries import PreparedQueries
-from kvstore.frontends.dns.remote_cache import RemoteCache
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.tcp import TcpEndpoint
 from kvstore.frontends.dns.time_budget import BackgroundWorker, Scheduler
 from kvstore.frontends.dns.udp import UdpEndpoint
-from kvstore.frontends.federation.datacenters import Datacenters
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.busy_polling import cpu_quota

@@ -11,7 +11,7 @@ from typing import cast
 from aiohttp import web
 from google.protobuf.message import Message
 
-from kvstore.audit.request import note_api, note_error, note_kind
+from kvstore.base.audit_notes import note_api, note_error, note_kind
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read

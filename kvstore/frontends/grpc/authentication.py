@@ -26,7 +26,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 
 if TYPE_CHECKING:
-    from kvstore.audit.log import AuditLog
+    from kvstore.extensions.audit.log import AuditLog
 
 __all__ = ("LoginNotAppliedError", "Authenticator", "CredentialSource", "carries_token")
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.audit.request import note_error, note_retry
+from kvstore.base.audit_notes import note_error, note_retry
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.store.node.users import Users

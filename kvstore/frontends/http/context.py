@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from kvstore.frontends.federation.datacenters import Datacenters
+from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import MeshComponents
 from kvstore.frontends.http.authentication import HttpAuthenticator

@@ -13,11 +13,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from kvstore.agent.envoy.process import DRAIN_FLAGS
 from kvstore.client import Client, mesh
-from kvstore.frontends.xds.service import DiscoveryService
-from kvstore.mesh.common_types import APP_PORTS_KEY
-from kvstore.mesh.envoy.inspector import TCP_ALPN
+from kvstore.extensions.mesh.agent.envoy.process import DRAIN_FLAGS
+from kvstore.extensions.mesh.common_types import APP_PORTS_KEY
+from kvstore.extensions.mesh.envoy.inspector import TCP_ALPN
+from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, identity

@@ -21,20 +21,31 @@ from kvstore.agent.config import (
     ListenAddress,
     ServiceConfig,
 )
-from kvstore.agent.envoy.addresses import ReservedAddresses
-from kvstore.agent.envoy.admin import Admin
-from kvstore.agent.envoy.members import Members
 from kvstore.agent.exits import StartError
-from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names, reserve, url
-from kvstore.agent.gateway.bootstrap import bootstrap, labels_of
-from kvstore.agent.gateway.certificate import Certificate, read_pair
-from kvstore.agent.gateway.ports import allocate_ports, free_port, main_port, resources
 from kvstore.client.endpoints import Rotation, parse_endpoints
 from kvstore.client.errors import PermissionDeniedError
 from kvstore.client.logins import Login
 from kvstore.client.tls import Tls
-from kvstore.mesh.manifest_parser import decode
-from kvstore.mesh.model import Kind
+from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
+from kvstore.extensions.mesh.agent.envoy.admin import Admin
+from kvstore.extensions.mesh.agent.envoy.members import Members
+from kvstore.extensions.mesh.agent.gateway.addresses import (
+    parse_addresses,
+    parse_range,
+    port_names,
+    reserve,
+    url,
+)
+from kvstore.extensions.mesh.agent.gateway.bootstrap import bootstrap, labels_of
+from kvstore.extensions.mesh.agent.gateway.certificate import Certificate, read_pair
+from kvstore.extensions.mesh.agent.gateway.ports import (
+    allocate_ports,
+    free_port,
+    main_port,
+    resources,
+)
+from kvstore.extensions.mesh.manifest_parser import decode
+from kvstore.extensions.mesh.model import Kind
 from kvstore.model.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority
@@ -191,7 +202,7 @@ def build_bootstrap(**edge: Any) -> Any:
 def test_node_metadata() -> None:
     """The control plane can parse the node."""
     node_metadata = pytest.importorskip(
-        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+        "kvstore.extensions.mesh.envoy.node_metadata", reason="xds-protos is missing"
     )
     settings = {
         "trace_to": "http://127.0.0.1",
@@ -218,7 +229,7 @@ def test_node_metadata() -> None:
 
 def test_resource_limits_and_trusted_hops() -> None:
     node_metadata = pytest.importorskip(
-        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+        "kvstore.extensions.mesh.envoy.node_metadata", reason="xds-protos is missing"
     )
     share = EnvoyConfig(threads=4, connections=7, memory_bytes=2**28)
     file = build_bootstrap(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
@@ -266,7 +277,9 @@ async def test_unix_socket_listener_does_not_hide_other_addresses(
 ) -> None:
     addresses = [{"socket_address": {"address": "::1", "port_value": 80}}, {"pipe": {"path": "/a"}}]
     body = {"listener_statuses": [{"local_address": each} for each in addresses]}
-    monkeypatch.setattr("kvstore.agent.envoy.admin._request", lambda *_: json.dumps(body))
+    monkeypatch.setattr(
+        "kvstore.extensions.mesh.agent.envoy.admin._request", lambda *_: json.dumps(body)
+    )
     assert await Admin(Path("admin.sock")).listening() == {"[::1]:80"}
 
 

@@ -14,11 +14,11 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.extensions.transport_sockets.tls.v3.secret_pb2 import Secret
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
-from kvstore.agent.envoy.access_log import AccessLog, resolve_log_path
-from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.exits import StartError
-from kvstore.agent.gateway.credentials import Credentials
 from kvstore.client.tls import Tls
+from kvstore.extensions.mesh.agent.envoy.access_log import AccessLog, resolve_log_path
+from kvstore.extensions.mesh.agent.envoy.admin import AdminError
+from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.unit.store.node.on_loop import on_loop
 

@@ -16,14 +16,14 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from kvstore.agent.identity import Identity, IdentityDeniedError
 from kvstore.client.call import Unary
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.errors import Code
+from kvstore.extensions.mesh.agent.identity import Identity, IdentityDeniedError
+from kvstore.extensions.mesh.services.authorities import Authorities, new_authority
+from kvstore.extensions.mesh.services.issuing import issue
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb.registry_pb2 import GetInstancesRequest
-from kvstore.security.authorities import Authorities, new_authority
-from kvstore.security.issuing import issue
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 HOUR = 3_600.0

@@ -13,12 +13,21 @@ from typing import Any
 
 import pytest
 
-from kvstore.agent.jwks import discovery, limits
-from kvstore.agent.jwks.address_policy import AddressScope, ForbiddenAddressError, scope_of
-from kvstore.agent.jwks.cache import JwksCache
-from kvstore.agent.jwks.discovery import KeyFetchError, NoKeysError, fetch_key_set, find_keys
-from kvstore.mesh.issuers import KeyRequest, configuration_url, parse_key_status
-from kvstore.mesh.key_sets import NO_KEYS
+from kvstore.extensions.mesh.agent.jwks import discovery, limits
+from kvstore.extensions.mesh.agent.jwks.address_policy import (
+    AddressScope,
+    ForbiddenAddressError,
+    scope_of,
+)
+from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
+from kvstore.extensions.mesh.agent.jwks.discovery import (
+    KeyFetchError,
+    NoKeysError,
+    fetch_key_set,
+    find_keys,
+)
+from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse_key_status
+from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.target_policy import TargetPolicy
 from tests.support.certificates import CertificateAuthority
 from tests.support.issuers import Issuer

@@ -8,11 +8,11 @@ import os
 
 import pytest
 
-from kvstore.agent.envoy import port_claims
-from kvstore.agent.envoy.port_claims import Claims, HostPorts, parse_claims
-from kvstore.agent.transparent import port_firewall
-from kvstore.agent.transparent.port_firewall import PortFirewall
-from kvstore.agent.transparent.rules import host_rules
+from kvstore.extensions.mesh.agent.envoy import port_claims
+from kvstore.extensions.mesh.agent.envoy.port_claims import Claims, HostPorts, parse_claims
+from kvstore.extensions.mesh.agent.transparent import port_firewall
+from kvstore.extensions.mesh.agent.transparent.port_firewall import PortFirewall
+from kvstore.extensions.mesh.agent.transparent.rules import host_rules
 from tests.support.servers import free_ports
 
 

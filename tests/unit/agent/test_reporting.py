@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.config import ServiceConfig
-from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.reporting import run_reporter
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
-from kvstore.mesh.traffic_stats import (
+from kvstore.extensions.mesh.agent.envoy import limits
+from kvstore.extensions.mesh.agent.envoy.reporting import run_reporter
+from kvstore.extensions.mesh.traffic_stats import (
     REPORTS_PREFIX,
     WATCHERS_PREFIX,
     Callee,

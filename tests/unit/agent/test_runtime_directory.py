@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.envoy.runtime_directory import RuntimeDirectory
+from kvstore.extensions.mesh.agent.envoy.runtime_directory import RuntimeDirectory
 from tests.support.time_limits import until
 
 _KILLED = """
 import os, signal
-from kvstore.agent.envoy.runtime_directory import RuntimeDirectory
+from kvstore.extensions.mesh.agent.envoy.runtime_directory import RuntimeDirectory
 folder = RuntimeDirectory("order", stop_with_agent={stop_with_agent})
 (folder.path / "key.pem").write_text("a key")
 print(folder.path, flush=True)
@@ -23,7 +23,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 _WITH_ENVOY = """
 import signal, subprocess
-from kvstore.agent.envoy.runtime_directory import RuntimeDirectory
+from kvstore.extensions.mesh.agent.envoy.runtime_directory import RuntimeDirectory
 folder = RuntimeDirectory("order", stop_with_agent=False)
 (folder.path / "key.pem").write_text("a key")
 subprocess.Popen(["cat"], pass_fds=folder.remove_after_exit(), process_group=0)

@@ -23,17 +23,17 @@ from kvstore.agent.config import (
     ServiceConfig,
     check_commands,
 )
-from kvstore.agent.shared_proxy.admin_cache import AdminCache
-from kvstore.agent.shared_proxy.names import prefixed, rename
-from kvstore.agent.shared_proxy.relay import Node, RequestSplitter
-from kvstore.mesh.envoy.names import PASSTHROUGH, PROXY
-from kvstore.mesh.envoy.resources import Reference, ResourceType
-from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.manifest_parser import read
-from kvstore.mesh.names import Scope
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.agent.shared_proxy.admin_cache import AdminCache
+from kvstore.extensions.mesh.agent.shared_proxy.names import prefixed, rename
+from kvstore.extensions.mesh.agent.shared_proxy.relay import Node, RequestSplitter
+from kvstore.extensions.mesh.envoy.names import PASSTHROUGH, PROXY
+from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
 from tests.support.sample_mesh import SHOP, sidecar
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 DOCUMENTS = sorted((Path(__file__).parents[2] / "golden/mesh").glob("*.yaml"))
 BOTH = sidecar(

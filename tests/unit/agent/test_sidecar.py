@@ -22,22 +22,27 @@ from kvstore.agent.config import (
     ServiceConfig,
     check_commands,
 )
-from kvstore.agent.envoy.addresses import ReservedAddresses, listening_ip
-from kvstore.agent.envoy.admin import AdminError
-from kvstore.agent.envoy.binary import find_envoy
-from kvstore.agent.envoy.check import EnvoyCheck
-from kvstore.agent.envoy.members import Members
-from kvstore.agent.envoy.process import EnvoyLog, StreamFailure
 from kvstore.agent.exits import StartError
 from kvstore.agent.health import HealthAggregator
-from kvstore.agent.sidecar.bootstrap import Inbound, Outbound, SidecarContext, bootstrap
-from kvstore.agent.sidecar.check import listening_at
-from kvstore.agent.sidecar.environment import UpstreamAddress, variables
-from kvstore.agent.sidecar.outbound import free_address, offset_port, own_addresses
-from kvstore.agent.sidecar.sidecar import Sidecar
-from kvstore.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
+from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, listening_ip
+from kvstore.extensions.mesh.agent.envoy.admin import AdminError
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
+from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck
+from kvstore.extensions.mesh.agent.envoy.members import Members
+from kvstore.extensions.mesh.agent.envoy.process import EnvoyLog, StreamFailure
+from kvstore.extensions.mesh.agent.sidecar.bootstrap import (
+    Inbound,
+    Outbound,
+    SidecarContext,
+    bootstrap,
+)
+from kvstore.extensions.mesh.agent.sidecar.check import listening_at
+from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress, variables
+from kvstore.extensions.mesh.agent.sidecar.outbound import free_address, offset_port, own_addresses
+from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
+from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority
@@ -204,7 +209,7 @@ CONTEXT = SidecarContext(
 def test_node_metadata() -> None:
     """The control plane can parse the node."""
     node_metadata = pytest.importorskip(
-        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+        "kvstore.extensions.mesh.envoy.node_metadata", reason="xds-protos is missing"
     )
     node = bootstrap(ORDER, CONTEXT, {}, "admin.sock")["node"]
     found = node_metadata.client_of_node(node["id"], node["metadata"], **node["locality"])

@@ -9,12 +9,12 @@ import sys
 
 import pytest
 
-from kvstore.agent.envoy import limits
-from kvstore.agent.envoy import terminator as terminator_module
-from kvstore.agent.envoy.admin import AdminError
-from kvstore.agent.envoy.sockets import ConnectionAddresses, reset_connections
-from kvstore.agent.envoy.terminator import ConnectionTerminator
-from kvstore.mesh.reauthorization import ActiveRules, OpenStream
+from kvstore.extensions.mesh.agent.envoy import limits
+from kvstore.extensions.mesh.agent.envoy import terminator as terminator_module
+from kvstore.extensions.mesh.agent.envoy.admin import AdminError
+from kvstore.extensions.mesh.agent.envoy.sockets import ConnectionAddresses, reset_connections
+from kvstore.extensions.mesh.agent.envoy.terminator import ConnectionTerminator
+from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
 from tests.unit.store.node.on_loop import on_loop
 
 SERVER = """

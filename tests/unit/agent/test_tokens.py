@@ -6,10 +6,10 @@ import json
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from kvstore.agent.envoy.members import Members
 from kvstore.client import users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
+from kvstore.extensions.mesh.agent.envoy.members import Members
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.security.settings import LoginConfig
 from tests.unit.frontends.grpc.serving import transport

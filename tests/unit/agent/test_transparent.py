@@ -14,15 +14,24 @@ import pytest
 
 from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_commands
 from kvstore.agent.exits import StartError
-from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.upstreams import Upstream
-from kvstore.agent.transparent import network_commands, shared_namespace
-from kvstore.agent.transparent.hosts import Hosts, UnknownServiceError
-from kvstore.agent.transparent.resolver import Resolver
-from kvstore.agent.transparent.resolver_files import name_servers, resolv_conf, switch_conf
-from kvstore.agent.transparent.rules import NamespaceConfig, commands, rules, shared_rules
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.client.registry.values import Instance
+from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
+from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
+from kvstore.extensions.mesh.agent.transparent import network_commands, shared_namespace
+from kvstore.extensions.mesh.agent.transparent.hosts import Hosts, UnknownServiceError
+from kvstore.extensions.mesh.agent.transparent.resolver import Resolver
+from kvstore.extensions.mesh.agent.transparent.resolver_files import (
+    name_servers,
+    resolv_conf,
+    switch_conf,
+)
+from kvstore.extensions.mesh.agent.transparent.rules import (
+    NamespaceConfig,
+    commands,
+    rules,
+    shared_rules,
+)
 
 PAYMENT = Instance(service="payment", address="10.0.0.5", ports={"http": 8080, "tcp-admin": 9})
 ENTRY = b"""{"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry",

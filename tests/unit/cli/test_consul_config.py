@@ -3,11 +3,11 @@
 import pytest
 
 from kvstore.agent.config import ConfigError
-from kvstore.cli.consul_config.files import read_definitions
-from kvstore.cli.consul_config.services import services_of
-from kvstore.frontends.consul.check_states import definitions_of, with_checks, with_maintenance
+from kvstore.extensions.consul.check_states import definitions_of, with_checks, with_maintenance
+from kvstore.extensions.consul.config_files.files import read_definitions
+from kvstore.extensions.consul.config_files.services import services_of
+from kvstore.extensions.consul.model.services import instance_of
 from kvstore.model.checks.spec import CommandProbe
-from kvstore.model.consul import instance_of
 from kvstore.model.instances import Status
 
 WEB = 'service {\n  name = "web"\n  port = 80\n  tags = ["é"]\n}\n'

@@ -9,14 +9,14 @@ import pytest
 
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.sanitize import without_credentials
-from kvstore.cli.doctor.checks import run_checks, status_of
-from kvstore.cli.doctor.observations import (
+from kvstore.extensions.doctor.checks import run_checks, status_of
+from kvstore.extensions.doctor.observations import (
     BackupCheck,
     ClusterObservation,
     MemberObservation,
     MetricSamples,
 )
-from kvstore.cli.doctor.report import as_text
+from kvstore.extensions.doctor.report import as_text
 from tests.support.builds import ROOT
 
 
@@ -87,7 +87,7 @@ def test_only_problems_have_a_remedy() -> None:
     """A finding of severity `info` leaves its check OK."""
     findings = [
         node
-        for path in (ROOT / "kvstore/cli/doctor").glob("*.py")
+        for path in (ROOT / "kvstore/extensions/doctor").glob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding"
     ]

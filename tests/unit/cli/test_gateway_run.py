@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from kvstore.cli.commands.gateway import run as command
 from kvstore.cli.main import cli
+from kvstore.extensions.mesh.cli.gateway import run as command
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 from kvstore.cli.exits import CliError
 from kvstore.cli.main import cli
-from kvstore.cli.mesh.arguments import parse_names, read_files
 from kvstore.client import mesh
-from kvstore.mesh import kinds
+from kvstore.extensions.mesh import kinds
+from kvstore.extensions.mesh.cli.arguments import parse_names, read_files
 from tests.support.member_thread import member_thread
 
 

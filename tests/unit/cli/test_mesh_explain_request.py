@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from kvstore.frontends.grpc.services import mesh_messages
-from kvstore.mesh.envoy.push_context import PushContext
-from kvstore.mesh.explain import explain
-from kvstore.mesh.explain.request import Request
-from kvstore.mesh.policies import Policies
+from kvstore.extensions.mesh.envoy.push_context import PushContext
+from kvstore.extensions.mesh.explain import explain
+from kvstore.extensions.mesh.explain.request import Request
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.services import messages as mesh_messages
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from tests.support.member_thread import MemberThread, member_thread
 from tests.support.sample_mesh import services
-from tests.unit.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document
 
 POLICIES = """
 apiVersion: install.istio.io/v1alpha1

@@ -18,17 +18,17 @@ import pytest
 from aiohttp import web
 
 from kvstore.errors import EtcdError
-from kvstore.frontends.consul import app as consul_app
-from kvstore.frontends.consul import limits as consul_limits
-from kvstore.frontends.consul import service_rows
-from kvstore.frontends.eureka import app as eureka_app
-from kvstore.frontends.eureka import limits as eureka_limits
+from kvstore.extensions.consul import app as consul_app
+from kvstore.extensions.consul import limits as consul_limits
+from kvstore.extensions.consul import service_rows
+from kvstore.extensions.consul.model.services import instance_of
+from kvstore.extensions.eureka import app as eureka_app
+from kvstore.extensions.eureka import limits as eureka_limits
+from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
-from kvstore.frontends.ui.app import WebUi
 from kvstore.model import names
-from kvstore.model.consul import instance_of
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.frontends.consul.app import make_app as consul
-from kvstore.frontends.eureka.app import make_app as eureka
+from kvstore.extensions.consul.app import make_app as consul
+from kvstore.extensions.eureka.app import make_app as eureka
 from tests.support.frontends import http_frontends
-from tests.unit.frontends.eureka.eureka import record
+from tests.unit.extensions.eureka.eureka import record
 from tests.unit.store.node.on_loop import on_loop
 
 PAGE = {"Origin": "http://somewhere.example", "Sec-Fetch-Site": "cross-site"}

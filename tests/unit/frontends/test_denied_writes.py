@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvstore.frontends.consul import app as consul
-from kvstore.frontends.eureka import app as eureka
+from kvstore.extensions.consul import app as consul
+from kvstore.extensions.eureka import app as eureka
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
 from tests.unit.frontends.test_stalled_renewals import DATA_CENTER, Client

@@ -19,16 +19,16 @@ import dns.message
 import dns.rdatatype
 import pytest
 
-from kvstore.frontends.consul.app import make_app as consul
+from kvstore.extensions.consul.app import make_app as consul
+from kvstore.extensions.eureka.app import make_app as eureka
+from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
-from kvstore.frontends.eureka.app import make_app as eureka
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
-from kvstore.frontends.ui.mount import WebUiMount
 from kvstore.model.instances import Status, consul_status, eureka_status
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as registry
@@ -36,8 +36,8 @@ from kvstore.pb import rpc_pb2 as etcd
 from kvstore.server.dns import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.frontends import Frontends, http_frontends
-from tests.unit.frontends.consul.api import ConsulClient
-from tests.unit.frontends.eureka.eureka import Eureka, record
+from tests.unit.extensions.consul.api import ConsulClient
+from tests.unit.extensions.eureka.eureka import Eureka, record
 from tests.unit.store.node.on_loop import on_loop
 
 SERVICES = ("payment", "Web_App", "cart")

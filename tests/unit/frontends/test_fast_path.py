@@ -12,16 +12,16 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
-from kvstore.audit.request import note_kind
-from kvstore.audit.settings import CHANGE
+from kvstore.base.audit_notes import note_kind
+from kvstore.extensions.audit.http_requests import audit_middleware
+from kvstore.extensions.audit.settings import CHANGE
+from kvstore.extensions.tracing.http_requests import tracing_middleware
+from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http import server
-from kvstore.frontends.http.auditing import audit_middleware
 from kvstore.frontends.http.connection import HttpConnection, aiohttp_mismatches
 from kvstore.frontends.http.replays import ReplayCache
 from kvstore.server.http import _EarlyConnection
-from kvstore.server.tracing.http_requests import tracing_middleware
-from kvstore.server.tracing.requests import Sampler
 from tests.fuzz.sockets import FakeSocket, settle
 from tests.support.fast_path import Site, get, put, responses_in, serving_site
 from tests.unit.store.node.nodes import until

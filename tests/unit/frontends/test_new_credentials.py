@@ -14,13 +14,13 @@ import pytest
 from aiohttp import web
 
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, Code, EtcdError
-from kvstore.frontends.consul import app as consul_app
-from kvstore.frontends.eureka import app as eureka_app
+from kvstore.extensions.audit.http_requests import audit_middleware
+from kvstore.extensions.consul import app as consul_app
+from kvstore.extensions.eureka import app as eureka_app
+from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.auditing import audit_middleware
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import PORT
-from kvstore.frontends.ui.app import WebUi
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
@@ -28,9 +28,9 @@ from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import zookeeper_frames as zk
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends, http_frontends
-from tests.unit.frontends.eureka.eureka import record
+from tests.unit.extensions.eureka.eureka import record
+from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
-from tests.unit.frontends.zookeeper.sessions import FakeClient, serving
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop
 

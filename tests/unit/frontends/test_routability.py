@@ -35,12 +35,12 @@ from kvstore.client.registry import (
     Weighted,
     ZoneAware,
 )
-from kvstore.frontends.xds.service import DiscoveryService
+from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.feeds import Batch
+from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.frontends.test_every_protocol import Protocols, serving
-from tests.unit.frontends.xds.client import Client as XdsClient
 from tests.unit.store.node.nodes import put
 from tests.unit.store.node.on_loop import on_loop
 

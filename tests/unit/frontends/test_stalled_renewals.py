@@ -12,18 +12,18 @@ import pytest
 from aiohttp import web
 
 from kvstore.errors import EtcdError
-from kvstore.frontends.consul import app as consul
-from kvstore.frontends.eureka import app as eureka
+from kvstore.extensions.consul import app as consul
+from kvstore.extensions.eureka import app as eureka
+from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.ui.mount import WebUiMount
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
 from tests.support import zookeeper_frames as zk
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
-from tests.unit.frontends.consul.api import json_of
-from tests.unit.frontends.zookeeper.sessions import FakeClient, serving
+from tests.unit.extensions.consul.api import json_of
+from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.unit.frontends.eureka.eureka import record
+from tests.unit.extensions.eureka.eureka import record
 from tests.unit.frontends.test_every_protocol import serving
 from tests.unit.store.node.on_loop import on_loop
 

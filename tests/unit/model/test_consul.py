@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.model.consul import (
+from kvstore.extensions.consul.model.services import (
     instance_of,
     node_address_of,
     node_of,

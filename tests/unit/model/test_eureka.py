@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.model.eureka import (
+from kvstore.extensions.eureka.model import (
     STATUSES,
     MalformedRecordError,
     MissingFieldError,

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.model.names import ValidationError
-from kvstore.model.prepared_queries import (
+from kvstore.extensions.consul.model.prepared_queries import (
     MalformedQueryError,
     Query,
     QuerySelector,
@@ -17,6 +16,7 @@ from kvstore.model.prepared_queries import (
     read_query,
     ttl_s_of,
 )
+from kvstore.model.names import ValidationError
 
 TEMPLATE = {"Type": "name_prefix_match"}
 

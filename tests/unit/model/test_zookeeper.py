@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from kvstore.extensions.zookeeper.model import curator_names, from_curator, from_node, to_curator
 from kvstore.model.instances import Instance, Status, ValidationError
-from kvstore.model.zookeeper import curator_names, from_curator, from_node, to_curator
 from tests.support.discovery_nodes import DUBBO_APPLICATION, SPRING, curator, dubbo_url
 
 

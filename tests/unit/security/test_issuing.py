@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.security.authorities import (
+from kvstore.extensions.mesh.services.authorities import (
     Authorities,
     BadAuthorityError,
     check_dedicated,
@@ -23,8 +23,8 @@ from kvstore.security.authorities import (
     read_authority,
     unpack,
 )
+from kvstore.extensions.mesh.services.issuing import BadRequestError, issue, read_request
 from kvstore.security.certificates import make_authority, make_request, new_key, private_pem
-from kvstore.security.issuing import BadRequestError, issue, read_request
 from tests.support.certificates import CertificateAuthority as Foreign
 from tests.support.tools import require
 

@@ -19,9 +19,9 @@ import pytest
 import uvloop
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from kvstore.extensions.mesh.services.authorities import new_authority
 from kvstore.security import certificate_names
 from kvstore.security import tls_acceptor as acceptor_module
-from kvstore.security.authorities import new_authority
 from kvstore.security.certificates import KeyPair, make_identity, new_key, private_pem
 from kvstore.security.pem_files import BadFileError
 from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, IssuedCertificate

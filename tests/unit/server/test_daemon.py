@@ -184,7 +184,9 @@ def test_startup_does_not_import_optional_libraries() -> None:
     ).stdout.split()
     assert "kvstore.store.node.node" in modules
     assert not {"aiohttp", "cryptography", "dns", "envoy", "rich", "yaml"} & set(modules)
-    of_mesh = {name.split(".")[2] for name in modules if name.startswith("kvstore.mesh.")}
+    of_mesh = {
+        name.split(".")[2] for name in modules if name.startswith("kvstore.extensions.mesh.")
+    }
     assert of_mesh == {"limits", "names", "proxies", "quotas"}
 
 

@@ -9,7 +9,7 @@ import dns.asyncquery
 import dns.message
 import pytest
 
-from kvstore.frontends.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
 from kvstore.server import daemon
 from tests.support.fake_consul import fake_consul
 from tests.support.servers import free_ports

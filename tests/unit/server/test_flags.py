@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.flag import FlagSupport
+from kvstore.base.flag import FlagSupport
 from kvstore.server.flagdoc import help_text, markdown
 from kvstore.server.flags import FLAGS, FLAGS_BY_NAME
 from kvstore.server.settings import UsageError, read_settings

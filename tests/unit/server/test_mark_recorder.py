@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.server import mark_recorder
-from kvstore.server.mark_recorder import MarkRecorder, recording_marks
+from kvstore.extensions.backups import mark_recorder
+from kvstore.extensions.backups.mark_recorder import MarkRecorder, recording_marks
 from kvstore.store.backup.time_marks import TimeMark, unpack_marks
 from kvstore.store.node.node import Node
 from tests.unit.store.node.nodes import put, running, until

@@ -22,7 +22,13 @@ from tests.support.time_limits import within_s
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_daemon import address, log  # noqa: F401
 
-MEMBER_PACKAGES = ("kvstore.frontends", "kvstore.mesh", "kvstore.registry", "kvstore.store", "raft")
+MEMBER_PACKAGES = (
+    "kvstore.frontends",
+    "kvstore.extensions.mesh",
+    "kvstore.registry",
+    "kvstore.store",
+    "raft",
+)
 
 
 def use_and_disconnect(endpoint: str, keep: list[object]) -> None:

@@ -13,11 +13,11 @@ from opentelemetry.trace import get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from kvstore.errors import TIMEOUT, Code, EtcdError
+from kvstore.extensions.tracing import config, requests
+from kvstore.extensions.tracing.grpc_calls import trace_methods
+from kvstore.extensions.tracing.requests import RequestTrace, Sampler, sampled_flag
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.server.settings import UsageError, read_settings
-from kvstore.server.tracing import config, requests
-from kvstore.server.tracing.grpc_calls import trace_methods
-from kvstore.server.tracing.requests import RequestTrace, Sampler, sampled_flag
 from kvstore.store.node.stages import Stage, StageRecorder, TraceScope, current_traces
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.types import Entry, EntryKind

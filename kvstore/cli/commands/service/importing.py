@@ -19,14 +19,18 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ServiceCommand
 from kvstore.cli.passwords import wipe
 from kvstore.cli.service_output.present import now_ms, print_notes
-from kvstore.cli.zookeeper_source import credential_options, parse_source, zookeeper_client
+from kvstore.extensions.zookeeper.importer.options import (
+    credential_options,
+    parse_source,
+    zookeeper_client,
+)
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import Source
-    from kvstore.agent.importer.zookeeper_client import Ensemble, ZooKeeperCredentials
     from kvstore.cli.service_output.import_report import ImportReporter
+    from kvstore.extensions.zookeeper.importer.client import Ensemble, ZooKeeperCredentials
 
 __all__ = ("import_",)
 
@@ -194,7 +198,7 @@ async def _run(
             raise bad_args(f"--source-cacert {access.cacert}: {error.strerror}") from None
         try:
             if options["keys"]:
-                from kvstore.agent.importer.keys import copy_keys
+                from kvstore.extensions.consul.importer.keys import copy_keys
 
                 keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
                 reporter.report_keys(keys)
@@ -209,9 +213,9 @@ async def _run_zookeeper(
     session: Session, ensemble: Ensemble, credentials: ZooKeeperCredentials, options: dict[str, Any]
 ) -> None:
     from kvstore.agent.importer.importer import Importer
-    from kvstore.agent.importer.zookeeper import ZooKeeperSource
     from kvstore.cli.service_output.import_report import ImportReporter
-    from kvstore.model.zookeeper import DUBBO_PATH, SERVICES_PATH
+    from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
+    from kvstore.extensions.zookeeper.model import DUBBO_PATH, SERVICES_PATH
 
     reporter = ImportReporter(session.output_format, dry_run=options["dry_run"])
     paths = options["services_path"] or SERVICES_PATH, options["dubbo_path"] or DUBBO_PATH
@@ -240,10 +244,10 @@ async def _import(
 
 def _source(kind: str, http: SourceClient) -> Source:
     if kind == "consul":
-        from kvstore.agent.importer.consul import ConsulSource
+        from kvstore.extensions.consul.importer.catalog import ConsulSource
 
         return ConsulSource(http)
-    from kvstore.agent.importer.eureka import EurekaSource
+    from kvstore.extensions.eureka.importer import EurekaSource
 
     return EurekaSource(http, asyncio.get_running_loop().time)
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
+from kvstore.agent.commands.common import LOG_LEVEL, logging_to_stderr
 from kvstore.agent.config import ConfigError
 from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.settings import Settings, parse_services
-from kvstore.cli.agents import LOG_LEVEL, logging_to_stderr
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args

@@ -5,35 +5,35 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from kvstore.extensions.doctor.service import DiagnosticsService
+from kvstore.extensions.mesh.services.config import MeshConfigSource
+from kvstore.extensions.mesh.services.gateway import GatewayService
+from kvstore.extensions.mesh.services.identity import IdentityService
+from kvstore.extensions.mesh.services.identity_store import AuthorityStore
+from kvstore.extensions.mesh.services.mesh import MeshApi
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.logins import PasswordLogin
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
-from kvstore.frontends.grpc.mesh_config import MeshConfigSource
 from kvstore.frontends.grpc.metrics import GrpcCollector
-from kvstore.frontends.grpc.proxy_status import ProxyCollector
 from kvstore.frontends.grpc.raft_position import serve_position
 from kvstore.frontends.grpc.services.auth import AuthService
 from kvstore.frontends.grpc.services.cluster import ClusterService
-from kvstore.frontends.grpc.services.diagnostics import DiagnosticsService
 from kvstore.frontends.grpc.services.election import ElectionService
-from kvstore.frontends.grpc.services.gateway import GatewayService
 from kvstore.frontends.grpc.services.health import HealthService
-from kvstore.frontends.grpc.services.identity import IdentityService
-from kvstore.frontends.grpc.services.identity_store import AuthorityStore
 from kvstore.frontends.grpc.services.kv import KVService
 from kvstore.frontends.grpc.services.lease import LeaseService
 from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.frontends.grpc.services.maintenance import MaintenanceService
-from kvstore.frontends.grpc.services.mesh import MeshApi
 from kvstore.frontends.grpc.services.reflection import ReflectionService
 from kvstore.frontends.grpc.services.registry import RegistryApi
 from kvstore.frontends.grpc.services.secrets import SecretService
 from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
-from kvstore.frontends.grpc.services.zookeeper import ZooKeeperService
 from kvstore.registry.service import RegistryService
 from kvstore.security.settings import IdentityConfig, LoginConfig
 from kvstore.store.node.node import Node

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
 from kvstore.errors import EtcdError
+from kvstore.extensions.consul.model import services as consul
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.delayed_calls import await_handler
@@ -19,7 +20,6 @@ from kvstore.frontends.grpc.services.registry_permissions import (
     RequiredPermission,
     watch_range,
 )
-from kvstore.model import consul
 from kvstore.model.checks.addresses import BadAddressError, split_address
 from kvstore.model.instances import ValidationError
 from kvstore.model.names import (

@@ -15,18 +15,18 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.importer.zookeeper import ZooKeeperSource
-from kvstore.agent.importer.zookeeper_client import (
+from kvstore.cli.main import cli
+from kvstore.client import AsyncClient
+from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
     parse_ensemble,
 )
-from kvstore.agent.importer.zookeeper_tree import TreeCopier, TreeOptions
-from kvstore.cli.main import cli
-from kvstore.client import AsyncClient
+from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
+from kvstore.extensions.zookeeper.importer.tree import TreeCopier, TreeOptions
+from kvstore.extensions.zookeeper.importing import import_nodes
+from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.frontends.grpc.services.method_table import build_api
-from kvstore.frontends.zookeeper.importing import import_nodes
-from kvstore.frontends.zookeeper.tree import Tree
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster

@@ -17,10 +17,10 @@ import dns.message
 import dns.name
 import pytest
 
+from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
-from kvstore.frontends.dns.prepared_queries import PreparedQueries
 from kvstore.model.instances import Instance
-from kvstore.model.prepared_queries import stored_query
 from kvstore.server.dns import consul_checks
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_consul_services import service

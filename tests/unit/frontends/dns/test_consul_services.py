@@ -8,7 +8,7 @@ from typing import Any
 import dns.flags
 import pytest
 
-from kvstore.model.consul import instance_of
+from kvstore.extensions.consul.model.services import instance_of
 from kvstore.model.instances import Instance, Status
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 

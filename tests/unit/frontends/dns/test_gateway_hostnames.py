@@ -6,7 +6,7 @@ from textwrap import dedent
 
 import pytest
 
-from kvstore.agent.gateway.ports import resources
+from kvstore.extensions.mesh.agent.gateway.ports import resources
 from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName, ServiceName

@@ -12,14 +12,14 @@ import dns.rcode
 import pytest
 from aiohttp import web
 
+from kvstore.extensions.consul.dns.remote_cache import RemoteCache
+from kvstore.extensions.consul.federation.datacenters import Datacenters
+from kvstore.extensions.consul.federation.limits import PROBE_INTERVAL_S
+from kvstore.extensions.consul.federation.settings import DatacentersSettings
 from kvstore.frontends.dns import limits
-from kvstore.frontends.dns.remote_cache import RemoteCache
 from kvstore.frontends.dns.responder import Deferred
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
-from kvstore.frontends.federation.datacenters import Datacenters
-from kvstore.frontends.federation.limits import PROBE_INTERVAL_S
-from kvstore.frontends.federation.settings import DatacentersSettings
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName
 from kvstore.server.dns import bind_dns

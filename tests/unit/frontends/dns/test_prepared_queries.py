@@ -9,17 +9,17 @@ from typing import Any
 
 import dns.rcode
 
-from kvstore.frontends.consul.app import make_app
-from kvstore.frontends.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.federation.datacenters import Datacenters
+from kvstore.extensions.consul.federation.settings import DatacentersSettings
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
-from kvstore.frontends.federation.datacenters import Datacenters
-from kvstore.frontends.federation.settings import DatacentersSettings
 from kvstore.server.dns import bind_dns, consul_checks
 from kvstore.server.urls import ListenUrl
 from tests.support.fake_consul import fake_consul
 from tests.support.frontends import http_frontends
-from tests.unit.frontends.consul.api import ConsulClient, json_of
+from tests.unit.extensions.consul.api import ConsulClient, json_of
 from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_server import DnsClient
 from tests.unit.store.node.nodes import until

@@ -13,10 +13,10 @@ from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
-from kvstore.frontends.grpc.services import mesh_changes
-from kvstore.mesh.apply_plan import Manifest, load
-from kvstore.mesh.names import Scope
-from kvstore.mesh.proxies import Proxy, RejectedResource
+from kvstore.extensions.mesh.apply_plan import Manifest, load
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.proxies import Proxy, RejectedResource
+from kvstore.extensions.mesh.services import changes as mesh_changes
 from kvstore.pb import mesh_pb2 as pb
 from tests.support.member_thread import MemberThread, member_thread
 

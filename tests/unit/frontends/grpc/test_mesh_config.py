@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kvstore.frontends.grpc import mesh_config
-from kvstore.frontends.grpc.mesh_config import MeshConfigSource
-from kvstore.mesh.manifest_parser import encode
-from kvstore.mesh.traffic import DestinationRule
+from kvstore.extensions.mesh.manifest_parser import encode
+from kvstore.extensions.mesh.services import config as mesh_config
+from kvstore.extensions.mesh.services.config import MeshConfigSource
+from kvstore.extensions.mesh.traffic import DestinationRule
 from kvstore.model.names import ServiceName
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
-from tests.unit.mesh.builders import document, route
+from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import put
 from tests.unit.store.node.on_loop import on_leaping_loop

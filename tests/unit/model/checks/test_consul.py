@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from kvstore.model.checks.consul import check_from_consul
+from kvstore.extensions.consul.model.checks import check_from_consul
 from kvstore.model.checks.http_body import decode_body
 from kvstore.model.checks.spec import BadCheckError, Check, GrpcProbe, TcpProbe, to_json
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, ThresholdState

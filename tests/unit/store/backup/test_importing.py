@@ -19,7 +19,7 @@ from kvstore.store.node.data.restore import RestoreError, restore, snapshot_stat
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.tables import REVISIONS, revision_key
 from tests.support.memory_store import MemoryStore
-from tests.unit.backups.kit import write_snapshot
+from tests.unit.extensions.backups.kit import write_snapshot
 from tests.unit.store.statemachine.kit import Bench, force_key_sweep
 
 

@@ -1,0 +1,540 @@
+"""The `agent` command group, and `agent run`, which registers processes."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.agent.accounts import check_privileges, find_account
+from kvstore.agent.commands.common import (
+    LOG_LEVEL,
+    config_errors_as_usage,
+    detect_local_address,
+    envoy_config,
+    envoy_options,
+    parse_flag,
+    run_agent,
+)
+from kvstore.agent.commands.containers import containers
+from kvstore.agent.commands.kubernetes import kubernetes
+from kvstore.agent.config import (
+    AgentConfig,
+    ClusterConfig,
+    ConfigError,
+    MeshConfig,
+    ServiceConfig,
+    check_commands,
+    check_label,
+    check_seconds,
+    default_id,
+    distinct_checks,
+    make_check,
+    parse_pairs,
+    parse_ports,
+    parse_probe,
+    split_address,
+)
+from kvstore.agent.exits import AgentExit
+from kvstore.cli.context import Session
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.options import (
+    DURATION,
+    ClientCommand,
+    ClientGroup,
+    GlobalOption,
+    RenamedOption,
+    explicit_globals,
+)
+from kvstore.extensions.mesh.agent.transparent.ports import parse_excluded_ports, parse_host_ports
+from kvstore.model.addresses import is_wildcard
+
+if TYPE_CHECKING:
+    from kvstore.client.aio import AsyncClient
+
+__all__ = ("agent", "containers")
+
+
+@click.group(cls=ClientGroup, examples=("kvstore agent run --help",))
+def agent() -> None:
+    """Register applications with the service registry, without code changes."""
+
+
+agent.add_command(containers)
+agent.add_command(kubernetes)
+
+
+class _AgentCommand(ClientCommand):
+    """A command that passes all arguments after COMMAND through to COMMAND."""
+
+    def __init__(self, *arguments: Any, **attributes: Any) -> None:
+        super().__init__(*arguments, usage_exit_code=AgentExit.USAGE, **attributes)
+        self.allow_interspersed_args = False
+
+
+_EXAMPLES = (
+    "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
+    "kvstore agent run --service order --port 8080 --mesh --upstreams payment,cart -- ./order",
+    "kvstore agent run --service cart --port 8080 --mesh --transparent --run-as cart -- ./cart",
+    (
+        "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # external "
+        "service"
+    ),
+    "kvstore agent run --config services.yaml",
+    "kvstore agent run --consul-config /etc/consul.d",
+)
+
+
+@agent.command(cls=_AgentCommand, examples=_EXAMPLES)
+@click.option("--service", default="", help="Service name.")
+@click.option(
+    "--port",
+    "ports",
+    multiple=True,
+    help="Service port, as PORT or NAME=PORT (repeatable). The first is the primary port.",
+)
+@click.option(
+    "--id", default="", help="Instance ID.  [default: derived from the service, host name and port]"
+)
+@click.option(
+    "--address",
+    default="",
+    help="Address to advertise.  [default: the local address used to reach the cluster]",
+)
+@click.option("--namespace", default="default", show_default=True, help="Namespace to register in.")
+@click.option(
+    "--ttl",
+    default="10s",
+    show_default=True,
+    help="Time without a heartbeat after which the instance is marked DOWN.",
+)
+@click.option(
+    "--grace",
+    default="30s",
+    show_default=True,
+    help="Time after which an instance that missed its heartbeat is removed.",
+)
+@click.option(
+    "--drain",
+    default="5s",
+    show_default=True,
+    help="Maximum time to wait for clients to acknowledge the deregistration.",
+)
+@click.option("--tag", "tags", multiple=True, help="Instance tag (repeatable).")
+@click.option("--meta", multiple=True, metavar="KEY=VALUE", help="Instance metadata (repeatable).")
+@click.option("--zone", default="", help="Availability zone, such as eu-1a.")
+@click.option("--region", default="", help="Region, such as eu-1.")
+@click.option(
+    "--weight",
+    type=click.IntRange(0, 65_535),
+    default=1,
+    show_default=True,
+    help="Load balancing weight.",
+)
+@click.option("--version", default="", help="Application version.")
+@click.option(
+    "--check",
+    "checks",
+    multiple=True,
+    metavar="CHECK",
+    help="Health check (repeatable): http(s)://…, /path, tcp://…, tcp, grpc://…/service, grpc, "
+    "cmd:… or ttl:30s:FILE.",
+)
+@click.option(
+    "--check-interval",
+    type=DURATION,
+    default="10s",
+    show_default=True,
+    help="Interval between health checks.",
+)
+@click.option(
+    "--check-timeout",
+    type=DURATION,
+    default=None,
+    help="Timeout for each health check.  [default: 2s, or the interval if shorter]",
+)
+@click.option(
+    "--healthy-after",
+    type=int,
+    default=1,
+    show_default=True,
+    help="Consecutive successes required to mark a check healthy.",
+)
+@click.option(
+    "--unhealthy-after",
+    type=int,
+    default=3,
+    show_default=True,
+    help="Consecutive failures required to mark a check unhealthy.",
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    help="YAML file that defines the services to register.",
+)
+@click.option(
+    "--consul-config",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    help="Consul service definition file (JSON or HCL), or a directory of them (repeatable).",
+)
+@click.option(
+    "--stop-timeout",
+    default=None,
+    help="Time to wait for COMMAND to exit before sending SIGKILL.  [default: 30s]",
+)
+@click.option(
+    "--stop-with-agent/--no-stop-with-agent",
+    default=None,
+    help="Stop COMMAND if the agent is killed (Linux only).  [default: enabled]",
+)
+@click.option(
+    "--run-as",
+    metavar="USER[:GROUP]",
+    help="Operating system user for COMMAND and cmd: checks; implies --drop-credentials.",
+)
+@click.option(
+    "--drop-credentials",
+    is_flag=True,
+    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
+)
+@click.option(
+    "--mesh", is_flag=True, help="Run an Envoy sidecar for COMMAND and join the service mesh."
+)
+@click.option(
+    "--transparent",
+    is_flag=True,
+    help="With --mesh: intercept all of COMMAND's connections, so that it can use service names "
+    "such as http://payment:8080.",
+)
+@click.option(
+    "--host-ports",
+    multiple=True,
+    metavar="PORTS|none",
+    help="With --transparent: the only ports of this host that COMMAND may connect to; default: "
+    "all but those of other mesh workloads.",
+)
+@click.option(
+    "--exclude-inbound-ports",
+    multiple=True,
+    metavar="PORT[/udp],...",
+    help="With --transparent in a container: ports that stay open and bypass the sidecar.",
+)
+@click.option(
+    "--upstreams",
+    multiple=True,
+    metavar="A,B",
+    cls=RenamedOption,
+    old_name="--calls",
+    help="With --mesh: upstream services that each get a local address, passed to COMMAND in "
+    "variables such as A_ADDRESS and B_URL.",
+)
+@click.option(
+    "--sidecar-port",
+    "sidecar_ports",
+    multiple=True,
+    metavar="[NAME=]PORT",
+    help="With --mesh: the sidecar's inbound port.  [default: --port plus 10000]",
+)
+@click.option("--envoy", default="", metavar="FILE", help="With --mesh: path to the Envoy binary.")
+@envoy_options("With --mesh: ")
+@click.option(
+    "--trace-to",
+    default="",
+    metavar="URL",
+    help="With --mesh: trace collector, such as http://HOST:4317 (OTLP) or "
+    "http://HOST:9411/api/v2/spans (Zipkin).",
+)
+@click.option(
+    "--trace-sample",
+    type=click.FloatRange(0, 100),
+    metavar="PERCENT",
+    help="With --trace-to: percentage of requests to trace.  [default: 100]",
+)
+@click.option(
+    "--access-log",
+    default="",
+    metavar="FILE",
+    help="With --mesh: write a JSON access log to FILE, or to standard output if FILE is -.",
+)
+@click.option(
+    "--metrics-listen",
+    default="",
+    metavar="IP:PORT",
+    help="With --mesh: serve Prometheus request metrics at /metrics on this address.",
+)
+@LOG_LEVEL
+@click.argument("command", nargs=-1, metavar="[-- COMMAND...]", type=click.UNPROCESSED)
+@click.pass_obj
+def run(session: Session, /, **options: Any) -> None:
+    """Start COMMAND, register it once it is healthy, and deregister it on shutdown.
+
+    On SIGTERM, the agent deregisters the instance first. It forwards the signal to COMMAND once
+    clients have acknowledged the deregistration or --drain has elapsed. The exit code is that of
+    COMMAND (128 + n if killed by signal n). Omit COMMAND to register a service that is started
+    separately.
+    """
+    with config_errors_as_usage():
+        warnings: list[str] = []
+        config = _config(options, session, warnings)
+        _apply_cluster_config(config.cluster, session)
+        config = _with_defaults(config, session.endpoints)
+        login = _login(config, session)
+    sys.exit(_run(config, session, login, options["log_level"], warnings))
+
+
+def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
+    """Applies the file's connection settings, except those set by a flag or environment
+    variable."""
+    settings = {
+        "endpoints": ",".join(cluster.endpoints),
+        "cacert": cluster.cacert,
+        "cert": cluster.cert,
+        "key": cluster.key,
+    }
+    session.apply_defaults(settings, explicit_globals(click.get_current_context()))
+
+
+_MESH_OPTIONS = (
+    *(
+        "transparent",
+        "upstreams",
+        "sidecar_ports",
+        "envoy",
+        "trace_to",
+        "trace_sample",
+        "access_log",
+    ),
+    *("envoy_threads", "envoy_connections", "envoy_memory"),
+    *("host_ports", "exclude_inbound_ports"),
+)
+_ALLOWED_WITH_CONFIG = frozenset(
+    ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
+)
+"""Options that can be combined with --config. All others describe a single service."""
+_ALLOWED_WITH_CONSUL_CONFIG = (_ALLOWED_WITH_CONFIG - {"config"}) | frozenset(
+    ("consul_config", "address", "ttl", "grace", "drain", "run_as", "drop_credentials")
+)
+_CHECK_OPTIONS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
+
+
+def _explicit_options() -> dict[str, str]:
+    """Returns the non-global options set on the command line, as a map of parameter name to
+    flag."""
+    context = click.get_current_context()
+    return {
+        option.name: option.opts[0]
+        for option in context.command.params
+        if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
+        if option.name is not None
+        if context.get_parameter_source(option.name) is click.core.ParameterSource.COMMANDLINE
+    }
+
+
+def _config(options: dict[str, Any], session: Session, warnings: list[str]) -> AgentConfig:
+    """Builds the configuration from the command line and any files, and adds to `warnings`."""
+    command = options["command"]
+    explicit = _explicit_options()
+    if options["consul_config"] and options["config"] is None:
+        _reject_other_options("--consul-config", _ALLOWED_WITH_CONSUL_CONFIG)
+        config = AgentConfig(services=_consul_services(options, session, warnings), command=command)
+    elif options["config"] is not None:
+        from kvstore.agent.config_file import read_config
+
+        _reject_other_options("--config", _ALLOWED_WITH_CONFIG)
+        if options["config"].is_dir() or options["config"].suffix == ".hcl":
+            raise ConfigError(
+                f"--config: {options['config']} is not a YAML file; for Consul's service "
+                "definitions, use --consul-config"
+            )
+        config = read_config(options["config"])
+        if command:
+            config = replace(config, command=command)
+    elif not options["service"]:
+        raise ConfigError("no service specified; set --service and --port, or --config")
+    else:
+        if not options["checks"] and (
+            conflicting := [explicit[name] for name in _CHECK_OPTIONS if name in explicit]
+        ):
+            raise ConfigError(f"{conflicting[0]} requires --check")
+        config = AgentConfig(services=(_service(options),), command=command)
+    if options["metrics_listen"]:
+        config = replace(config, metrics_listen=options["metrics_listen"])
+    if options["run_as"] is not None:
+        config = replace(config, run_as=parse_flag("--run-as", find_account, options["run_as"]))
+    if options["drop_credentials"]:
+        config = replace(config, drop_credentials=True)
+    if options["stop_timeout"] is not None:
+        seconds = parse_flag("--stop-timeout", check_seconds, options["stop_timeout"])
+        config = replace(config, stop_timeout_s=seconds)
+    if options["stop_with_agent"] is not None:
+        config = replace(config, stop_with_agent=options["stop_with_agent"])
+    if not (config.command or any(each.command for each in config.services)):
+        for name in ("stop_timeout", "stop_with_agent"):
+            if name in explicit:
+                raise ConfigError(f"{explicit[name]} requires a COMMAND")
+    return config
+
+
+def _reject_other_options(flag: str, allowed: frozenset[str]) -> None:
+    if conflicting := [each for name, each in _explicit_options().items() if name not in allowed]:
+        raise ConfigError(
+            f"{', '.join(conflicting)} cannot be combined with {flag}; move per-service "
+            "settings into the file"
+        )
+
+
+def _consul_services(
+    options: dict[str, Any], session: Session, warnings: list[str]
+) -> tuple[ServiceConfig, ...]:
+    from kvstore.extensions.consul.config_files.files import read_definitions
+    from kvstore.extensions.consul.config_files.services import services_of
+
+    found = read_definitions(options["consul_config"])
+    node = options["address"]
+    if not node or is_wildcard(node):
+        node = detect_local_address(session.endpoints)
+    services = tuple(replace(each, **_timeouts(options)) for each in services_of(found, node))
+    warnings += found.warnings
+    return services
+
+
+def _timeouts(options: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "ttl_s": int(parse_flag("--ttl", check_seconds, options["ttl"], minimum=1.0, integer=True)),
+        "grace_s": int(parse_flag("--grace", check_seconds, options["grace"], integer=True)),
+        "drain_s": parse_flag("--drain", check_seconds, options["drain"]),
+    }
+
+
+def _service(options: dict[str, Any]) -> ServiceConfig:
+    ports = parse_flag("--port", parse_ports, options["ports"])
+    if not ports:
+        raise ConfigError("--port is required")
+    checks = [
+        parse_flag(
+            "--check",
+            make_check,
+            parse_flag("--check", parse_probe, text),
+            interval_s=options["check_interval"],
+            timeout_s=options["check_timeout"],
+            up=options["healthy_after"],
+            down=options["unhealthy_after"],
+        )
+        for text in options["checks"]
+    ]
+    config = ServiceConfig(
+        service=parse_flag("--service", check_label, options["service"]),
+        ports=ports,
+        namespace=parse_flag("--namespace", check_label, options["namespace"]),
+        id=options["id"],
+        address=options["address"],
+        **_timeouts(options),
+        zone=options["zone"],
+        region=options["region"],
+        version=options["version"],
+        weight=options["weight"],
+        tags=options["tags"],
+        metadata=parse_flag("--meta", parse_pairs, options["meta"]),
+        checks=parse_flag("--check", distinct_checks, checks),
+        mesh=_mesh(options, ports),
+    )
+    complete: ServiceConfig = parse_flag("--address", split_address, config)
+    return complete
+
+
+def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
+    sample = options["trace_sample"]
+    if sample is not None and not options["trace_to"]:
+        raise ConfigError("--trace-sample requires --trace-to")
+    if not options["mesh"]:
+        for name in _MESH_OPTIONS:
+            if options[name]:
+                flag = name.removesuffix("s") if name.startswith("sidecar") else name
+                raise ConfigError(f"--{flag.replace('_', '-')} requires --mesh")
+        return None
+    from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
+
+    host_ports = options["host_ports"]
+    mesh = MeshConfig(
+        calls=options["upstreams"],
+        ports=parse_flag("--sidecar-port", parse_ports, options["sidecar_ports"]),
+        envoy=options["envoy"],
+        trace_to=options["trace_to"],
+        trace_sample=100.0 if sample is None else sample,
+        access_log=options["access_log"],
+        share=envoy_config(options),
+        transparent=options["transparent"],
+        exclude_inbound_ports=parse_flag(
+            "--exclude-inbound-ports", parse_excluded_ports, options["exclude_inbound_ports"]
+        ),
+        host_ports=parse_flag("--host-ports", parse_host_ports, host_ports) if host_ports else None,
+    )
+    return check_mesh(mesh, ports)
+
+
+def _with_defaults(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
+    """Fills in default addresses and instance IDs."""
+    check_commands(config)
+    for account in filter(None, (config.run_as, *(each.run_as for each in config.services))):
+        check_privileges(account)
+    address = ""
+    services = []
+    for each in config.services:
+        if not each.address or is_wildcard(each.address):
+            address = address or detect_local_address(endpoints)
+            each = replace(each, address=address)
+        if not each.id:
+            derived = default_id(each.service, socket.gethostname(), each.port)
+            each = replace(each, id=derived, is_id_derived=True)
+        services.append(each)
+    names = [(each.namespace, each.service, each.id) for each in services]
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError(
+                f"duplicate instance {'/'.join(name)}; give each instance a unique id"
+            )
+    return replace(config, services=tuple(services))
+
+
+def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
+    """Returns the file's credentials, unless a flag or environment variable provides some."""
+    credentials = config.login
+    if credentials is None or session.has_credentials:
+        return {}
+    from kvstore.client.logins import Login
+
+    login: dict[str, Any] = {
+        "user": credentials.user,
+        "password": credentials.password_file or "",
+        "token": credentials.token_file or "",
+    }
+    try:
+        Login(**login)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return login
+
+
+def _run(
+    config: AgentConfig,
+    session: Session,
+    login: dict[str, Any],
+    level: str,
+    warnings: Iterable[str],
+) -> int:
+    with importing_grpc():
+        from kvstore.agent.agent import Agent
+
+    async def main(client: AsyncClient) -> int:
+        for warning in warnings:
+            logging.getLogger(Agent.__module__).warning("%s", warning)
+        return await Agent(config, client).run()
+
+    return run_agent(session, login, level, main)

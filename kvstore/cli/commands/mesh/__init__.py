@@ -1,6 +1,0 @@
-"""The `mesh` commands. Importing a submodule registers its commands."""
-
-from kvstore.cli.commands.mesh import apply, bootstrap, ca, identity, query, top, wait
-from kvstore.cli.commands.mesh.group import mesh
-
-__all__ = ("ca", "bootstrap", "apply", "identity", "query", "mesh", "top", "wait")

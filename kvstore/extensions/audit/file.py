@@ -1,0 +1,104 @@
+"""The audit log's file, with rotation. After it is opened, only the writer thread uses it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import stat
+from datetime import UTC, datetime
+from pathlib import Path
+
+from kvstore.extensions.audit.settings import AuditSettings
+
+__all__ = ("AuditFile",)
+
+_LOG = logging.getLogger(__name__)
+_STAMP = "%Y-%m-%dT%H-%M-%S.%f"
+_STAMP_PATTERN = r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}"
+_DESCRIPTOR = re.compile(r"/dev/(std|fd/)|/proc/")
+
+
+class AuditFile:
+    """An append-only file, pipe or device. All methods raise OSError."""
+
+    def __init__(self, settings: AuditSettings) -> None:
+        self._settings = settings
+        self._path = settings.path
+        self._descriptor = -1
+        self._regular = False
+        self._rotation_failed = False
+        self._batch = b""
+        self._offset = 0
+        """The number of bytes of `_batch` that have been written."""
+        self._open()
+        if self._regular and os.fstat(self._descriptor).st_mode & 0o007:
+            _LOG.warning("the audit log is accessible to all users; restrict it with chmod 600")
+
+    def _open(self) -> None:
+        # Without O_NONBLOCK, opening a pipe would wait for a reader.
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
+        descriptor = os.open(self._path, flags, 0o600)
+        os.set_blocking(descriptor, True)
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+        self._descriptor = descriptor
+        status = os.fstat(descriptor)
+        self._regular = stat.S_ISREG(status.st_mode)
+        # A line that was partly written to the previous file is written again.
+        self._batch = self._batch[self._batch.rfind(b"\n", 0, self._offset) + 1 :]
+        self._offset = 0
+        if self._regular and status.st_size and os.access(self._path, os.R_OK):
+            with self._path.open("rb") as existing:
+                existing.seek(-1, os.SEEK_END)
+                if existing.read(1) != b"\n":  # a crash truncated the last line
+                    self._batch = b"\n" + self._batch
+
+    def append(self, lines: bytes) -> None:
+        """Writes complete lines. After an error they are retained, and the next call continues."""
+        self._batch += lines
+        if self._regular:
+            emptied = self._offset and not os.fstat(self._descriptor).st_size  # to free the disk
+            if emptied or self._was_moved():
+                self._open()
+            limit = self._settings.max_bytes
+            if limit and not self._offset and os.fstat(self._descriptor).st_size >= limit:
+                self._rotate()
+        while self._offset < len(self._batch):
+            self._offset += os.write(self._descriptor, memoryview(self._batch)[self._offset :])
+        self._batch, self._offset = b"", 0
+
+    def sync(self) -> None:
+        """Makes the written lines durable."""
+        if self._regular:
+            os.fsync(self._descriptor)
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def _was_moved(self) -> bool:
+        try:
+            return not os.path.samestat(self._path.stat(), os.fstat(self._descriptor))
+        except FileNotFoundError:
+            return True
+
+    def _rotate(self) -> None:
+        """Renames the file and starts a new one. On failure, the current file stays in use."""
+        link = self._path.readlink() if self._path.is_symlink() else self._path
+        if _DESCRIPTOR.match(str(self._path)) or _DESCRIPTOR.match(str(link)):
+            return  # the file belongs to whatever redirected the descriptor
+        path = Path(os.path.realpath(self._path))
+        try:
+            self.sync()
+            path.rename(path.with_stem(f"{path.stem}-{datetime.now(UTC):{_STAMP}}"))
+            self._open()
+            own = re.compile(re.escape(f"{path.stem}-") + _STAMP_PATTERN + re.escape(path.suffix))
+            backups = sorted(each for each in path.parent.iterdir() if own.fullmatch(each.name))
+            for backup in backups[: -self._settings.max_backups]:
+                backup.unlink(missing_ok=True)
+        except OSError as error:
+            if not self._rotation_failed:
+                _LOG.error("cannot rotate the audit log, continuing without rotation: %s", error)
+            self._rotation_failed = True
+        else:
+            self._rotation_failed = False

@@ -1,0 +1,210 @@
+"""Filters, formats and queues audit events, and accounts for those that it must drop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.base.audit_events import FAILED, Actor, Fields, encode_fields
+from kvstore.extensions.audit.file import AuditFile
+from kvstore.extensions.audit.prefixes import PrefixFilter
+from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN, AuditSettings
+from kvstore.extensions.audit.writer import AuditWriter
+
+__all__ = ("DENIALS_PER_SECOND", "AuditLog")
+
+_LOG = logging.getLogger(__name__)
+DENIALS_PER_SECOND: Final = 100
+"""Per API. Anyone can cause denials, and a flood must not displace the record of changes."""
+_BUFFER_BYTES: Final = 16 << 20
+_HEADS_MAX: Final = 1024
+_GAP_INTERVAL_S: Final = 1.0
+_STOP_TIMEOUT_S: Final = 2.0
+_BUFFER_FULL: Final = "buffer_full"
+_DENIAL_RATE: Final = "denial_rate"
+
+
+class AuditLog(Collector):
+    """The audit log of one member. Used only on the event loop."""
+
+    def __init__(
+        self, settings: AuditSettings, member: str, buffer_bytes: int = _BUFFER_BYTES
+    ) -> None:
+        """Raises OSError if the file cannot be opened."""
+        self._writer = AuditWriter(AuditFile(settings))
+        self._member = member
+        self.kinds = settings.kinds
+        prefixes = settings.include_prefixes, settings.exclude_prefixes
+        self.filter = PrefixFilter(*prefixes) if any(prefixes) else None
+        self._buffer_bytes = buffer_bytes
+        self._queued_bytes = 0
+        self._heads: dict[tuple[str, Actor, str, str], str] = {}
+        """The encoded start of recent lines, because clients repeat their operations."""
+        self._time_ms = 0
+        self._time_text = ""
+        self._denials: Counter[str] = Counter()
+        self._denials_second = 0
+        self._dropped = dict.fromkeys((_BUFFER_FULL, _DENIAL_RATE), 0)
+        self._gaps: dict[str, Fields] = {}
+        """The dropped events that no line reports yet, by reason."""
+        self._gap_timer: asyncio.TimerHandle | None = None
+        self.flush: Callable[[], None] = lambda: None
+        """Appends the events that a producer holds for batching, to keep the lines in order."""
+        self._mark("start", {})
+
+    def record(
+        self,
+        kind: str,
+        actor: Actor,
+        operation: str,
+        result: str,
+        fields: Fields,
+        *,
+        anonymous: bool = False,
+    ) -> None:
+        """Records an event, unless a filter omits it. Never blocks.
+
+        `anonymous` is true if authentication is enabled and the client has no user. Anyone can
+        cause such failures, so they count toward the rate limit for denials.
+        """
+        self.flush()
+        if result == DENIED:
+            kind = LOGIN if kind == LOGIN else DENIED
+            wanted = kind in self.kinds or DENIED in self.kinds
+            if not wanted or not self._admit_denial(actor[0]):
+                return
+        elif kind not in self.kinds or (
+            self.filter is not None and kind == CHANGE and not self.filter.matches(fields)
+        ):
+            return
+        if anonymous and result == FAILED and not self._admit_denial(actor[0]):
+            return
+        self.append([self.head(kind, actor, operation, result) + encode_fields(fields)])
+
+    def append(self, events: list[str]) -> None:
+        """Queues events that have passed the filters, each a `head` and its encoded fields."""
+        if self._queued_bytes - self._writer.written_bytes >= self._buffer_bytes:
+            self._drop(_BUFFER_FULL, len(events))
+        else:
+            start = f'{{"time":"{self._now()}"'
+            separator = "}\n" + start
+            lines = f"{start}{separator.join(events)}}}\n"
+            self._queued_bytes += len(lines)
+            self._writer.lines.append(lines)
+
+    def close(self) -> None:
+        """Writes the remaining events and a `stop` line. Blocks for a limited time."""
+        self.flush()
+        if self._gap_timer is not None:
+            self._gap_timer.cancel()
+        self._mark_gaps()
+        self._mark("stop", {})
+        if lost := self._writer.stop(_STOP_TIMEOUT_S):
+            _LOG.error("%d lines could not be written to the audit log before shutdown", lost)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yields the Prometheus metrics."""
+        writer = self._writer
+        yield CounterMetricFamily(
+            "kvstore_audit_lines", "Lines written to the audit log.", writer.written_lines
+        )
+        yield CounterMetricFamily(
+            "kvstore_audit_write_errors", "Failed attempts to write the audit log.", writer.errors
+        )
+        yield GaugeMetricFamily(
+            "kvstore_audit_buffer_bytes",
+            "Size of the audit events that have not been written yet.",
+            self._queued_bytes - writer.written_bytes,
+        )
+        dropped = CounterMetricFamily(
+            "kvstore_audit_dropped_events", "Audit events that were dropped.", labels=["reason"]
+        )
+        for reason, count in self._dropped.items():
+            dropped.add_metric([reason], count)
+        yield dropped
+
+    def head(self, kind: str, actor: Actor, operation: str, result: str) -> str:
+        """Encodes the fields that every event has."""
+        if head := self._heads.get((kind, actor, operation, result)):
+            return head
+        api, peer, user, method = actor
+        head = encode_fields(
+            {
+                "member": self._member,
+                "kind": kind,
+                "api": api,
+                "source": peer.removeprefix("ipv4:").removeprefix("ipv6:"),
+                "user": user,
+                "auth": method,
+                "operation": operation,
+                "result": result,
+            }
+        )
+        if len(self._heads) >= _HEADS_MAX:
+            self._heads.clear()
+        self._heads[kind, actor, operation, result] = head
+        return head
+
+    def _now(self) -> str:
+        now_ms = time.time_ns() // 1_000_000
+        if now_ms != self._time_ms:
+            if now_ms // 1000 != self._time_ms // 1000:
+                self._time_text = f"{datetime.fromtimestamp(now_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}"
+            self._time_ms = now_ms
+            self._time_text = f"{self._time_text[:19]}.{now_ms % 1000:03}Z"
+        return self._time_text
+
+    def _admit_denial(self, api: str) -> bool:
+        second = int(time.monotonic())
+        if second != self._denials_second:
+            self._denials_second = second
+            self._denials.clear()
+        self._denials[api] += 1
+        if self._denials[api] <= DENIALS_PER_SECOND:
+            return True
+        self._drop(_DENIAL_RATE)
+        return False
+
+    def _drop(self, reason: str, count: int = 1) -> None:
+        self._dropped[reason] += count
+        gap = self._gaps.get(reason)
+        if gap is None:
+            gap = self._gaps[reason] = {"reason": reason, "dropped": 0, "from": self._now()}
+            if reason == _BUFFER_FULL:
+                _LOG.error("dropping audit events, because the audit log's disk is slow or full")
+        gap["dropped"] += count
+        gap["until"] = self._now()
+        if self._gap_timer is None:
+            self._schedule_gaps()
+
+    def _schedule_gaps(self) -> None:
+        self._gap_timer = asyncio.get_running_loop().call_later(_GAP_INTERVAL_S, self._on_gap_timer)
+
+    def _on_gap_timer(self) -> None:
+        self._gap_timer = None
+        if self._queued_bytes - self._writer.written_bytes < self._buffer_bytes:
+            self._mark_gaps()
+        else:
+            self._schedule_gaps()
+
+    def _mark_gaps(self) -> None:
+        for gap in self._gaps.values():
+            self._mark("gap", gap)
+        self._gaps.clear()
+
+    def _mark(self, kind: str, fields: Fields) -> None:
+        """Queues a line about the log itself. Filters and the buffer limit do not apply."""
+        members = encode_fields(
+            {"time": self._now(), "member": self._member, "kind": kind} | fields
+        )
+        line = f"{{{members[1:]}}}\n"
+        self._queued_bytes += len(line)
+        self._writer.lines.append(line)

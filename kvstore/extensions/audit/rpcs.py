@@ -1,0 +1,297 @@
+"""Records RPCs in the audit log, whichever transport or front end they come from.
+
+`install_auditing` wraps every handler in the method table, so nothing here runs when the audit log
+is disabled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import compress
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.base.audit_events import (
+    OK,
+    Actor,
+    Fields,
+    encode_keys,
+    error_text,
+    is_denial,
+    result_of,
+)
+from kvstore.base.audit_notes import CURRENT, AuditedRequest
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.audit.log import AuditLog
+from kvstore.extensions.audit.puts import keys_and_leases, revisions
+from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
+from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
+from kvstore.frontends.grpc.authorization import RULES, AccessRule
+from kvstore.frontends.grpc.call import (
+    BidiMethod,
+    Call,
+    Method,
+    MethodTable,
+    Session,
+    SessionHandler,
+    StreamMethod,
+    StreamWriter,
+    UnaryMethod,
+)
+from kvstore.frontends.grpc.delayed_calls import AwaitableCall
+from kvstore.frontends.grpc.service import message_types
+from kvstore.store.node.users import AuthMethod, Principal
+
+__all__ = ("actor_of", "install_auditing")
+
+_PUT: Final = "/etcdserverpb.KV/Put"
+_IGNORING: Final = (b"\x28\x01", b"\x30\x01")
+"""The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
+_AUTH_METHODS: Final = {
+    AuthMethod.MEMBER: "member",
+    AuthMethod.CERTIFICATE: "certificate",
+    AuthMethod.LOGIN: "password",
+    AuthMethod.SIGNED: "jwt",
+    AuthMethod.TOKEN: "token",
+}
+
+
+def actor_of(api: str, peer: str, principal: Principal | None) -> Actor:
+    """Describes a client for the audit log."""
+    if principal is None:
+        return api, peer, "", "none"
+    return api, peer, principal.user, _AUTH_METHODS[principal.method]
+
+
+def install_auditing(table: MethodTable, authenticator: Authenticator, log: AuditLog) -> None:
+    """Audits all methods. Call it after they are registered and before serving clients."""
+    auditors = {method.path: _MethodAuditor(method, authenticator, log) for method in table}
+    if put := table.get(_PUT):
+        auditors[_PUT] = _PutAuditor(put, authenticator, log)
+    for method in table:
+        auditor = auditors[method.path]
+        if isinstance(method, BidiMethod):
+            method.handler = partial(_AuditedSession, auditor, method.handler)
+        elif isinstance(method, UnaryMethod | StreamMethod):
+            method.handler = auditor.wrap(method.handler)
+    authenticate = table.authenticate
+
+    def authenticate_large_request(source: Any) -> None:
+        """Such a request is denied before it reaches its handler."""
+        try:
+            authenticate(source)
+        except EtcdError as error:
+            if hasattr(source, "method"):  # otherwise the HTTP server records it
+                auditors[source.method.path].record_denial(source, error, {})
+            raise
+
+    table.authenticate = authenticate_large_request
+
+
+class _MethodAuditor:
+    """Records the calls of one method."""
+
+    def __init__(self, method: Method, authenticator: Authenticator, log: AuditLog) -> None:
+        self._operation = f"{method.service.rpartition('.')[2]}/{method.name}"
+        self._api = "xds" if method.service.startswith("envoy.service.discovery.") else "grpc"
+        rule = AUDIT_RULES.get(method.path, DEFAULT_RULE)
+        self._kind: str | None = rule.kind
+        self._describe: Callable[[Any, Any], Fields] = rule.describe
+        self._applies: Callable[[Any], bool] | None = rule.applies
+        self._authenticator = authenticator
+        self._is_open = RULES.get(method.path) is AccessRule.OPEN
+        self._log = log
+        if not isinstance(method, BidiMethod):
+            request, response = message_types(method.path)
+            self._parse_request: Any = request.FromString
+            self._parse_response: Any = response.FromString
+
+    def wrap(self, handler: Any) -> Any:
+        """Returns a unary or server-streaming handler whose calls are recorded when they end."""
+        completed, authenticator, is_open = self._completed, self._authenticator, self._is_open
+
+        def audited(call: Call) -> Any:
+            # Capture these now: a call can invalidate its own token, handlers discard the payload,
+            # and writes complete outside the request's context.
+            principal = self._identify(call) if authenticator.auth.enabled and not is_open else None
+            call.observer = partial(completed, principal, call.payload, CURRENT.get())
+            return handler(call)
+
+        return audited
+
+    def _completed(
+        self,
+        principal: Principal | None,
+        payload: bytes,
+        http: AuditedRequest | None,
+        call: Call,
+        body: bytes,
+        error: EtcdError | None,
+    ) -> None:
+        kind = self._kind
+        result = OK if error is None else result_of(error)
+        if kind is None and result != DENIED:
+            return
+        request: Any = None
+        fields: Fields = {}
+        # A message that cannot be parsed must neither hide the call nor prevent its response.
+        with suppress(DecodeError):
+            request = self._parse_request(payload)
+            if self._applies is not None and result != DENIED and not self._applies(request):
+                return
+            response = None
+            with suppress(DecodeError):
+                response = self._parse_response(body) if error is None else None
+            fields = self._describe(request, response)
+        if error is not None:
+            fields["error"] = error_text(error)
+        api = self._api
+        if http is not None and call.peer == http.peer and isinstance(call, AwaitableCall):
+            api, fields["request"] = http.api, http.operation
+            # A password in the Authorization header causes a login before the actual request.
+            http.recorded = http.recorded or kind != LOGIN or error is not None
+        if kind == LOGIN:
+            # A name that belongs to no user may be a password in the wrong field.
+            name = "" if request is None else request.name
+            name = name if name in self._authenticator.auth.users else ""
+            actor = api, call.peer, name, "password"
+        else:
+            principal = call.principal or principal
+            if principal is None and self._authenticator.auth.enabled and not self._is_open:
+                # The login was not applied at first, and a traced call is authenticated by proxy.
+                principal = self._identify(call)
+            actor = actor_of(api, call.peer, principal)
+        anonymous = actor[3] == "none" and self._authenticator.auth.enabled
+        self._log.record(
+            kind or DENIED, actor, self._operation, result, fields, anonymous=anonymous
+        )
+
+    def record_denial(self, source: Any, error: EtcdError, fields: Fields) -> None:
+        """Records `error` if it denies a stream or one of its requests."""
+        if not is_denial(error):
+            return
+        api, http = self._api, getattr(source, "http_request", None)
+        fields["error"] = error_text(error)
+        if http is not None and http.peer == source.peer:
+            api, fields["request"], http.recorded = http.api, http.operation, True
+        actor = actor_of(api, source.peer, self._identify(source))
+        self._log.record(DENIED, actor, self._operation, DENIED, fields)
+
+    def _identify(self, source: Any) -> Principal | None:
+        try:
+            return self._authenticator.find(source)
+        except LoginNotAppliedError:
+            return None
+        except EtcdError as error:
+            detach(error)
+            return None
+
+
+class _PutAuditor(_MethodAuditor):
+    """Encodes the successful puts of one event loop iteration together, which is much cheaper."""
+
+    def __init__(self, method: Method, authenticator: Authenticator, log: AuditLog) -> None:
+        super().__init__(method, authenticator, log)
+        self._puts: list[tuple[str, Principal | None, bytes, bytes]] = []
+        log.flush = self._flush
+
+    def _completed(
+        self,
+        principal: Principal | None,
+        payload: bytes,
+        http: AuditedRequest | None,
+        call: Call,
+        body: bytes,
+        error: EtcdError | None,
+    ) -> None:
+        unidentified = principal is None and self._authenticator.auth.enabled
+        if error is not None or http is not None or unidentified or payload.endswith(_IGNORING):
+            super()._completed(principal, payload, http, call, body, error)
+            return
+        if not self._puts:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._puts.append((call.peer, call.principal or principal, payload, body))
+
+    def _flush(self) -> None:
+        if not self._puts:
+            return
+        puts, self._puts = self._puts, []
+        log = self._log
+        if CHANGE not in log.kinds:
+            return
+        peers, principals, requests, responses = zip(*puts, strict=True)
+        clients = list(zip(peers, principals, strict=True))
+        heads = {
+            client: log.head(CHANGE, actor_of(self._api, *client), self._operation, OK)
+            for client in set(clients)
+        }
+        keys, leases = keys_and_leases(requests)
+        columns = clients, encode_keys(keys), leases, revisions(responses)
+        events = [
+            f'{heads[client]},"key":{key},"lease":"{lease:x}","revision":{revision}'
+            if lease
+            else f'{heads[client]},"key":{key},"revision":{revision}'
+            for client, key, lease, revision in zip(*columns, strict=True)
+        ]
+        if (prefixes := log.filter) is not None:
+            events = list(compress(events, (prefixes.matches_range(key, b"") for key in keys)))
+        if events:
+            log.append(events)
+
+
+class _AuditedWriter:
+    """A stream's writer that records denials. See `call.report_denial`."""
+
+    def __init__(self, auditor: _MethodAuditor, writer: StreamWriter) -> None:
+        self._auditor = auditor
+        self._writer = writer
+        self._finished = False
+        self.http_request = CURRENT.get()
+        self.via_gateway = writer.via_gateway
+        self.metadata = writer.metadata
+        self.peer = writer.peer
+        self.certificate_user = writer.certificate_user
+        self.wake = writer.wake
+        self.offer = writer.offer
+
+    def report_denial(self, error: EtcdError, fields: Fields) -> None:
+        self._auditor.record_denial(self, error, fields)
+
+    def finish(self, error: EtcdError | None) -> None:
+        if error is not None and not self._finished:
+            self.report_denial(error, {})
+        self._finished = True
+        self._writer.finish(error)
+
+
+class _AuditedSession:
+    """A session whose denials are recorded. No bidirectional method changes stored data."""
+
+    def __init__(
+        self, auditor: _MethodAuditor, handler: SessionHandler, writer: StreamWriter
+    ) -> None:
+        self._writer = _AuditedWriter(auditor, writer)
+        try:
+            self._session: Session = handler(self._writer)
+        except EtcdError as error:
+            self._writer.report_denial(error, {})
+            raise
+        self.half_closed = self._session.half_closed
+        self.take = self._session.take
+        self.closed = self._session.closed
+
+    @property
+    def accepting(self) -> bool:
+        return self._session.accepting
+
+    def received(self, payload: bytes) -> None:
+        try:
+            self._session.received(payload)
+        except EtcdError as error:
+            self._writer.report_denial(error, {})
+            raise

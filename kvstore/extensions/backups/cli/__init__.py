@@ -1,0 +1,1 @@
+"""The options and commands for backups in a destination."""

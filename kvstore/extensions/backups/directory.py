@@ -1,0 +1,113 @@
+"""Stores objects as files in a directory, which may be on a network file system."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from kvstore.extensions.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
+from kvstore.extensions.backups.objects import read_chunks
+
+__all__ = ("DirectoryStore",)
+
+_PART: Final = ".part"
+_SYNC_BYTES: Final = 8 << 20
+"""Limits unsynced data, so that a WAL on the same disk never waits for a whole backup."""
+_REMEDIES: Final = {
+    errno.ENOSPC: "free some space or retain fewer backups",
+    errno.EDQUOT: "raise the quota or retain fewer backups",
+}
+
+
+class DirectoryStore:
+    """An `ObjectStore`. The first write creates the directory."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def put(self, name: str, chunks: Iterable[bytes]) -> None:
+        part = self._path / (name + _PART)
+        with self._errors(f"write {name} to"):
+            _create(self._path, 0o700)
+            try:
+                # A backup contains all values and password hashes.
+                descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+                with os.fdopen(descriptor, "wb") as file:
+                    synced = 0
+                    for chunk in chunks:
+                        file.write(chunk)
+                        if file.tell() - synced >= _SYNC_BYTES:
+                            os.fsync(descriptor)
+                            synced = file.tell()
+                    file.flush()
+                    os.fsync(descriptor)
+                    # Make verification read the disk instead of the page cache.
+                    if hasattr(os, "posix_fadvise"):
+                        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                part.replace(self._path / name)
+            except BaseException:
+                with suppress(OSError):
+                    part.unlink()
+                raise
+            _sync(self._path)
+
+    def get(self, name: str) -> Generator[bytes, None, None]:
+        with self._errors(f"read {name} from", UnreadableObjectError):
+            try:
+                file = (self._path / name).open("rb")
+            except FileNotFoundError:
+                raise MissingObjectError(f"{name} does not exist in {self._path}") from None
+            with file:
+                yield from read_chunks(file)
+
+    def names(self) -> list[str]:
+        return [name for name in self._entries() if not name.endswith(_PART)]
+
+    def delete(self, name: str) -> None:
+        with self._errors(f"delete {name} from"), suppress(FileNotFoundError):
+            (self._path / name).unlink()
+            _sync(self._path)
+
+    def unfinished(self) -> list[str]:
+        return [name.removesuffix(_PART) for name in self._entries() if name.endswith(_PART)]
+
+    def abort(self, name: str) -> None:
+        self.delete(name + _PART)
+
+    def _entries(self) -> list[str]:
+        with self._errors("list"), suppress(FileNotFoundError):
+            return os.listdir(self._path)
+        return []
+
+    @contextmanager
+    def _errors(self, action: str, kind: type[BackupError] = BackupError) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            remedy = _REMEDIES.get(error.errno or 0, "check the path and its permissions")
+            raise kind(
+                f"cannot {action} {self._path}: {error.strerror or error}; {remedy}"
+            ) from error
+
+
+def _create(directory: Path, mode: int) -> None:
+    if not directory.exists():
+        _create(directory.parent, 0o777)
+        directory.mkdir(mode, exist_ok=True)
+        _sync(directory.parent)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        # Some network file systems cannot sync a directory.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(descriptor)

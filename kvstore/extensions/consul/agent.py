@@ -1,0 +1,351 @@
+"""Handlers for `/v1/agent/`: services, checks and maintenance mode of the client's local agent.
+
+kvstore runs no Consul agents. Each client is assigned an implicit node whose name and address are
+the client's IP address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvstore.base.go_values import BadValueError, parse_bool
+from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
+from kvstore.extensions.consul.check_definitions import (
+    STATUSES,
+    parse_agent_check,
+    parse_service_checks,
+)
+from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
+from kvstore.extensions.consul.lookups import ServiceReader, rows_of
+from kvstore.extensions.consul.model.services import instance_of, service_name_of
+from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
+from kvstore.extensions.consul.registration import Registrar
+from kvstore.extensions.consul.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.response import DENIED, EMPTY, ConsulResult, bytes_of
+from kvstore.extensions.consul.rows import (
+    agent_service,
+    node_checks,
+    service_checks,
+    worst,
+    worst_of,
+)
+from kvstore.extensions.consul.view import topic_of
+from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.addresses import is_wildcard
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import CatalogEntry
+
+__all__ = ("AgentWrites", "AgentReads", "check_meta", "unknown_service")
+
+_LOG = logging.getLogger(__name__)
+
+_META_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
+_DEFAULT_REASON: Final = (
+    "Maintenance mode is enabled for this {}, but no reason was provided. This is a default "
+    "message."
+)
+_SIDECAR_UNSUPPORTED: Final = (
+    "Connect.SidecarService is ignored: Consul Connect sidecars are not supported; use `kvstore "
+    "agent run --mesh` to run a sidecar"
+)
+
+
+def unknown_service(service_id: str) -> ApiError:
+    return ApiError(
+        HTTPStatus.NOT_FOUND,
+        f'Unknown service ID "{service_id}". '
+        "Ensure that the service ID is passed, not the service name.",
+    )
+
+
+def _unknown_check(check_id: str) -> ApiError:
+    return ApiError(
+        HTTPStatus.NOT_FOUND,
+        f'Unknown check ID "{check_id}". Ensure that the check ID is passed, not the check name.',
+    )
+
+
+def check_meta(meta: dict[str, str], owner: str) -> None:
+    """Raises `ApiError` for metadata keys that Consul also rejects."""
+    for key, value in meta.items():
+        if not _META_KEY.fullmatch(key):
+            raise ApiError(
+                HTTPStatus.BAD_REQUEST,
+                f"Invalid {owner} Meta: Couldn't load metadata pair ('{key}', '{value}'): "
+                "Key contains invalid characters",
+            )
+
+
+class AgentWrites:
+    """Write endpoints of `/v1/agent/`."""
+
+    def __init__(self, context: ServerContext, registrar: Registrar) -> None:
+        self._context = context
+        self._registrar = registrar
+        self.routes: Mapping[
+            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
+        ] = {
+            ("PUT", "agent/service/register"): self._register,
+            ("PUT", "agent/service/deregister/"): self._deregister,
+            ("PUT", "agent/service/maintenance/"): self._set_maintenance,
+            ("PUT", "agent/maintenance"): self._set_node_maintenance,
+            ("PUT", "agent/check/register"): self._add_check,
+            ("PUT", "agent/check/deregister/"): self._remove_check,
+            ("PUT", "agent/check/pass/"): partial(self._set_check_status, "passing"),
+            ("PUT", "agent/check/warn/"): partial(self._set_check_status, "warning"),
+            ("PUT", "agent/check/fail/"): partial(self._set_check_status, "critical"),
+            ("PUT", "agent/check/update/"): self._update,
+        }
+
+    def _node(self, req: ConsulRequest) -> str:
+        return agent_of(req, self._context)
+
+    # ---- services --------------------------------------------------------------------------
+
+    async def _register(self, req: ConsulRequest) -> ConsulResult:
+        replace_checks = req.flag("replace-existing-checks")
+        return await req.write(partial(self._register_on, self._node(req), replace_checks), EMPTY)
+
+    async def _register_on(
+        self, node: str, replace_checks: bool, raw: Mapping[str, Any]
+    ) -> ConsulResult:
+        body = read(AGENT_SERVICE, raw)
+        name = body.get("Name", "")
+        if not name:
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Missing service name")
+        if is_wildcard(body.get("Address") or ""):
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid service address")
+        check_meta(body.get("Meta", {}), "Service")
+        _check_weights(body)
+        service_id = body.get("ID") or name
+        sidecar = body.get("Connect", {}).pop("SidecarService", None)
+        check_requests = parse_service_checks(body, service_id, name)
+        requested = instance_of({**body, "ID": service_id, "Service": name}, node)
+        register = partial(
+            self._registrar.register, requested, check_requests, replace_checks=replace_checks
+        )
+        with self._registrar.keeping_alive(node, (service_id,)):
+            await self._registrar.on_current_state(register, requested, check_requests)
+        if sidecar is None:
+            return EMPTY
+        _LOG.warning(
+            "registered Consul service %s without a sidecar: %s", name, _SIDECAR_UNSUPPORTED
+        )
+        return replace(EMPTY, headers={"Warning": f'299 - "{_SIDECAR_UNSUPPORTED}"'})
+
+    async def _deregister(self, req: ConsulRequest) -> ConsulResult:
+        if not await self._registrar.deregister(self._node(req), req.name):
+            raise unknown_service(req.name)
+        return EMPTY
+
+    async def _set_maintenance(self, req: ConsulRequest) -> ConsulResult:
+        reason = _maintenance(req, "service")
+        req.require_name("service ID")
+        if not await self._registrar.set_maintenance(self._node(req), req.name, reason):
+            raise unknown_service(req.name)
+        return EMPTY
+
+    async def _set_node_maintenance(self, req: ConsulRequest) -> ConsulResult:
+        await self._registrar.set_node_maintenance(self._node(req), _maintenance(req, "node"))
+        return EMPTY
+
+    # ---- checks ----------------------------------------------------------------------------
+
+    async def _add_check(self, req: ConsulRequest) -> ConsulResult:
+        body = read(AGENT_CHECK, await req.object())
+        check_request = parse_agent_check(body)
+        service_id = body.get("ServiceID", "")
+        if check_request.probe is not None and not service_id:
+            raise ApiError(
+                HTTPStatus.BAD_REQUEST,
+                "Invalid check: the cluster runs only service checks; set ServiceID or use a TTL "
+                "check",
+            )
+        node = self._node(req)
+        with self._registrar.keeping_alive(node, (service_id,), (check_request.definition.id,)):
+            await self._registrar.catch_up()
+            added = await self._registrar.add_check(node, service_id, check_request)
+        if not added:
+            raise ApiError(HTTPStatus.NOT_FOUND, f'ServiceID "{service_id}" does not exist')
+        return EMPTY
+
+    async def _remove_check(self, req: ConsulRequest) -> ConsulResult:
+        if not await self._registrar.remove_check(self._node(req), req.name):
+            raise _unknown_check(req.name)
+        return EMPTY
+
+    async def _update_check(self, req: ConsulRequest, status: str, output: str) -> ConsulResult:
+        if not await self._registrar.update_check(self._node(req), req.name, status, output):
+            raise _unknown_check(req.name)
+        return EMPTY
+
+    async def _set_check_status(self, status: str, req: ConsulRequest) -> ConsulResult:
+        return await self._update_check(req, status, req.text("note"))
+
+    async def _update(self, req: ConsulRequest) -> ConsulResult:
+        body = read(CHECK_UPDATE, await req.object())
+        status = body.get("Status", "")
+        if status not in STATUSES:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid check status: '{status}'")
+        return await self._update_check(req, status, body.get("Output", ""))
+
+
+def _check_weights(body: dict[str, Any]) -> None:
+    weights = body.get("Weights")
+    if not weights:
+        return
+    if weights.setdefault("Passing", 1) < 1:
+        raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid Weights: Passing must be greater than 0")
+    if weights.setdefault("Warning", 0) < 0:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, "Invalid Weights: Warning must be greater or equal than 0"
+        )
+
+
+def _maintenance(req: ConsulRequest, subject: str) -> str | None:
+    """Returns the reason for enabling maintenance mode, or None to disable it."""
+    text = req.text("enable")
+    if not text:
+        raise ApiError(HTTPStatus.BAD_REQUEST, "Missing value for enable")
+    try:
+        enable = parse_bool(text)
+    except BadValueError:
+        raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid value for enable: "{text}"') from None
+    return (req.text("reason") or _DEFAULT_REASON.format(subject)) if enable else None
+
+
+# ---- reads ---------------------------------------------------------------------------------------
+
+
+_CODES: Final[Mapping[str, int]] = {
+    "passing": HTTPStatus.OK,
+    "warning": HTTPStatus.TOO_MANY_REQUESTS,
+    "critical": HTTPStatus.SERVICE_UNAVAILABLE,
+    "maintenance": HTTPStatus.SERVICE_UNAVAILABLE,
+}
+
+
+class AgentReads:
+    """Read endpoints of `/v1/agent/`."""
+
+    def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
+        self._context = context
+        self._view = reader.view
+        self._reader = reader
+        self.routes = {
+            ("GET", "agent/services"): self._services,
+            ("GET", "agent/service/"): self._service,
+            ("GET", "agent/checks"): self._checks,
+            ("GET", "agent/health/service/id/"): self._health_by_id,
+            ("GET", "agent/health/service/name/"): self._health_by_name,
+        }
+
+    def _agent(self, req: ConsulRequest) -> ConsulNode:
+        name = agent_of(req, self._context)
+        return self._view.node(name) or ConsulNode(name, name)
+
+    async def _services(self, req: ConsulRequest) -> ConsulResult:
+        await self._reader.ready(req)
+        test = read_filter(req.text("filter"), AGENT_SERVICES)
+        found = self._reader.on_node(req, self._agent(req).name)
+        datacenter = self._context.datacenter
+        rows = await rows_of(
+            found, lambda entry: agent_service(entry.valid_instance, datacenter), test
+        )
+        return ConsulResult({row["ID"]: row for row in rows})
+
+    async def _checks(self, req: ConsulRequest) -> ConsulResult:
+        await self._reader.ready(req)
+        test = read_filter(req.text("filter"), CHECKS)
+        node = self._agent(req)
+        rows = _own_checks(node) if req.permissions is None else []
+        async for entry in time_sliced(self._reader.on_node(req, node.name)):
+            rows += service_checks(entry, node.name)
+        return ConsulResult({row["CheckID"]: row for row in rows if test is None or test(row)})
+
+    # ---- single service ------------------------------------------------------------------
+
+    async def _service(self, req: ConsulRequest) -> ConsulResult:
+        """Returns a service. With `?hash`, blocks until its definition changes."""
+        client_hash = req.text("hash")
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + req.wait_s
+        change_index = self._view.change_index
+        while True:
+            await self._reader.ready(req)
+            node = self._agent(req)
+            topic = topic_of("node", node.name)
+            index = change_index.index(topic)
+            entry = self._view.find(node.name, req.name)
+            if entry is None:
+                raise ApiError(HTTPStatus.NOT_FOUND, f"unknown service ID: {req.name}")
+            if not may_read(self._context.authenticator.permissions(), entry.name.of):
+                raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+            row = agent_service(entry.valid_instance, self._context.datacenter)
+            row["ContentHash"] = _hash(row)
+            if row["ContentHash"] != client_hash or loop.time() >= deadline or change_index.closed:
+                return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
+            await change_index.wait(topic, index, deadline - loop.time())
+            await req.authenticate(self._context.authenticator)
+
+    async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
+        await self._reader.ready(req)
+        node = self._agent(req)
+        entry = self._view.find(node.name, req.name)
+        if entry is None or not may_read(req.permissions, entry.name.of):
+            empty_result = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+            return _health_response(req, f"ServiceId {req.name} not found", empty_result)
+        row = self._health(entry, node)
+        return _health_response(req, row["AggregatedStatus"], row)
+
+    async def _health_by_name(self, req: ConsulRequest) -> ConsulResult:
+        await self._reader.ready(req)
+        node = self._agent(req)
+        rows = [
+            self._health(entry, node)
+            for entry in self._reader.on_node(req, node.name)
+            if service_name_of(entry.valid_instance) == req.name
+        ]
+        if not rows:
+            return _health_response(req, f"ServiceName {req.name} Not Found", [])
+        return _health_response(req, worst(row["AggregatedStatus"] for row in rows), rows)
+
+    def _health(self, entry: CatalogEntry, node: ConsulNode) -> dict[str, Any]:
+        checks = [*_own_checks(node), *service_checks(entry, node.name)]
+        return {
+            "AggregatedStatus": worst_of(checks),
+            "Service": agent_service(entry.valid_instance, self._context.datacenter),
+            "Checks": checks,
+        }
+
+
+def _own_checks(node: ConsulNode) -> list[dict[str, Any]]:
+    """Returns the node's checks without `serfHealth`, which agent endpoints omit."""
+    return [check for check in node_checks(node) if node.external or check["CheckID"] != ALIVE]
+
+
+def _health_response(req: ConsulRequest, text: str, value: Any) -> ConsulResult:
+    """Builds a health response as text or JSON. A `text` that is not a status yields a 404."""
+    status = _CODES.get(text, HTTPStatus.NOT_FOUND)
+    headers = {"X-Consul-Reason": text} if text in _CODES else NO_HEADERS
+    if req.text("format") == "text":
+        return ConsulResult(
+            body=bytes_of(text), status=status, content_type="text/plain", headers=headers
+        )
+    return ConsulResult(value, status=status, headers=headers)
+
+
+def _hash(row: dict[str, Any]) -> str:
+    """Returns a stable hash of a service definition."""
+    return sha256(json.dumps(row, sort_keys=True).encode()).hexdigest()[:16]

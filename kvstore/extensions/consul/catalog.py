@@ -1,0 +1,269 @@
+"""Handlers for `/v1/catalog/`: listing services and nodes, and direct catalog registration."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvstore.extensions.consul.body_fields import CATALOG_DEREGISTRATION, CATALOG_REGISTRATION, read
+from kvstore.extensions.consul.catalog_operations import catalog_service
+from kvstore.extensions.consul.check_definitions import CheckRequest, parse_catalog_check
+from kvstore.extensions.consul.check_states import has_result
+from kvstore.extensions.consul.filtering import (
+    CATALOG_SERVICE,
+    SERVICE_NAMES,
+    Predicate,
+    read_filter,
+)
+from kvstore.extensions.consul.filtering import (
+    NODES as NODE_FIELDS,
+)
+from kvstore.extensions.consul.filtering import (
+    SERVICES as SERVICE_FIELDS,
+)
+from kvstore.extensions.consul.forwarding import WrongDatacenterError
+from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, rows_of
+from kvstore.extensions.consul.model.services import instance_of
+from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.registration import Registrar
+from kvstore.extensions.consul.request import ConsulRequest
+from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.rows import node_row, node_service, service_row
+from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.instances import Instance
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
+from kvstore.registry.authorization import may_read
+
+__all__ = ("CatalogEndpoints",)
+
+
+Rows = list[dict[str, Any]]
+_TRUE: Final = ConsulResult(True)
+
+
+class CatalogEndpoints:
+    """Endpoints under `/v1/catalog/`."""
+
+    def __init__(self, reader: ServiceReader, registrar: Registrar) -> None:
+        self._datacenter = reader.datacenter
+        self._view = reader.view
+        self._reader = reader
+        self._registrar = registrar
+        self.routes: Mapping[
+            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
+        ] = {
+            ("PUT", "catalog/register"): lambda req: req.write(self._register, _TRUE),
+            ("PUT", "catalog/deregister"): lambda req: req.write(self._deregister, _TRUE),
+            ("GET", "catalog/services"): self._services,
+            ("GET", "catalog/service/"): self._service,
+            ("GET", "catalog/nodes"): self._nodes,
+            ("GET", "catalog/node/"): self._node,
+            ("GET", "catalog/node-services/"): self._node_services,
+        }
+
+    # ---- reads ---------------------------------------------------------------------------
+
+    async def _services(self, req: ConsulRequest) -> ConsulResult:
+        """Lists service names with their tags. With `filter` or `node-meta`, only matching
+        instances contribute names and tags."""
+        test = read_filter(req.text("filter"), SERVICE_NAMES)
+        filtered = test is not None or req.has("node-meta")
+
+        async def build() -> dict[str, list[str]]:
+            found = {}
+            async for label, name, tags in time_sliced(self._view.services()):
+                service = ServiceName(DEFAULT_NAMESPACE, label)
+                if not may_read(req.permissions, service):
+                    continue
+                if filtered:
+                    rows = await self._rows_of(req, service, test)
+                    if not rows:
+                        continue
+                    tags = sorted({tag for row in rows for tag in row["ServiceTags"]})
+                found[name] = tags
+            return found
+
+        return await self._reader.blocking_query(
+            req, SERVICES, build, lambda: EVERYTHING if filtered else (SERVICES,)
+        )
+
+    async def _service(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), CATALOG_SERVICE)
+        return await self._reader.service_query(req, "catalog", test)
+
+    async def _rows_of(
+        self, req: ConsulRequest, service: ServiceName, test: Predicate | None
+    ) -> Rows:
+        """Returns the service's instances that match the request."""
+        found = await self._reader.of_service(req, service)
+        return await rows_of(found, lambda each: service_row(*each, self._datacenter), test)
+
+    async def _nodes(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), NODE_FIELDS)
+
+        async def build() -> Rows:
+            found = await self._reader.nodes(req)
+            return await rows_of(found, lambda node: node_row(node, self._datacenter), test)
+
+        return await self._reader.blocking_query(
+            req, NODES, build, lambda: (NODES,) if req.permissions is None else EVERYTHING
+        )
+
+    async def _node(self, req: ConsulRequest) -> ConsulResult:
+        async def build() -> dict[str, Any] | None:
+            found = await self._on_node(req)
+            if found is None:
+                return None
+            node, services = found
+            return {"Node": node, "Services": {row["ID"]: row for row in services}}
+
+        return await self._reader.blocking_query(
+            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+        )
+
+    async def _node_services(self, req: ConsulRequest) -> ConsulResult:
+        async def build() -> dict[str, Any]:
+            node, services = await self._on_node(req) or (None, None)
+            return {"Node": node, "Services": services}
+
+        return await self._reader.blocking_query(
+            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+        )
+
+    async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
+        """Returns a node and its services, or None if no such node is visible to the client."""
+        req.require_name("node name")
+        test = read_filter(req.text("filter"), SERVICE_FIELDS)
+        node = self._view.node(req.name)
+        entries = self._reader.on_node(req, req.name)
+        if node is None or (req.permissions is not None and not entries):
+            return None
+        return node_row(node, self._datacenter), await rows_of(entries, node_service, test)
+
+    # ---- writes --------------------------------------------------------------------------
+
+    async def _register(self, raw: Mapping[str, Any]) -> ConsulResult:
+        body = read(CATALOG_REGISTRATION, raw)
+        name, address = body.get("Node", ""), body.get("Address", "")
+        self._check_datacenter(body)
+        if not name:
+            raise _server_error("Must provide node")
+        # The node is written before the service, so validate both addresses first.
+        for each in (address, (body.get("Service") or {}).get("Address") or ""):
+            if is_wildcard(each):
+                raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(each))
+        service = catalog_service(body["Service"]) if "Service" in body else None
+        requested = None
+        if service is not None:
+            if not service.get("Service"):
+                raise _server_error("service name (Service.Service) is required")
+            requested = instance_of(service, name, address)
+        service_id = service["ID"] if service is not None else None
+        checks = await self._checks(body, service_id)
+        own = [check for owner, check in checks if owner == service_id]
+        store = partial(self._store, body, service, requested, checks)
+        with self._registrar.keeping_alive(name, {service_id or "", *(each for each, _ in checks)}):
+            await self._registrar.on_current_state(store, requested, own)
+        return _TRUE
+
+    async def _store(
+        self,
+        body: dict[str, Any],
+        service: Mapping[str, Any] | None,
+        requested: Instance | None,
+        checks: Sequence[tuple[str, CheckRequest]],
+        term: int,
+    ) -> None:
+        """Stores the node, checks and service of a valid registration."""
+        name, address = body["Node"], body.get("Address", "")
+        service_id = service["ID"] if service is not None else None
+        node = self._view.node(name)
+        if not (body.get("SkipNodeUpdate") and node is not None):
+            if not address:
+                raise _server_error("Must provide address if SkipNodeUpdate is not set")
+            node = ConsulNode(
+                name,
+                address,
+                body.get("ID", ""),
+                body.get("NodeMeta") or None,
+                body.get("TaggedAddresses") or None,
+                external=True,
+            )
+            await self._registrar.register_node(node, term)
+        elif service is not None and node.address != address:
+            requested = instance_of(service, name, node.address)
+        # A service is written together with its checks and after those of its node. Otherwise an
+        # unhealthy service would be routable for a moment.
+        for owner, check in checks:
+            if owner != service_id:
+                if not await self._registrar.add_check(name, owner, check):
+                    raise _unknown_service(owner, check.definition.id)
+                await self._store_result(name, check)
+        if requested is not None:
+            own = [check for owner, check in checks if owner == service_id]
+            stored = await self._registrar.register(requested, own, term)
+            for check in own:
+                if not has_result(stored, check):
+                    await self._store_result(name, check)
+
+    def _check_datacenter(self, body: dict[str, Any]) -> None:
+        datacenter = body.get("Datacenter") or self._datacenter
+        if datacenter != self._datacenter:
+            raise WrongDatacenterError(datacenter)
+
+    async def _checks(
+        self, body: dict[str, Any], service_id: str | None
+    ) -> list[tuple[str, CheckRequest]]:
+        """Validates a registration's checks, and returns each with the ID of its service. The last
+        one with a given ID applies."""
+        node = body["Node"]
+        checks = {}
+        for check in filter(None, (*body.get("Checks", ()), body.get("Check"))):
+            check_id = check.get("CheckID") or check.get("Name", "")
+            if not check_id:
+                raise _server_error("check requires a CheckID or a Name")
+            if (check.get("Node") or node).lower() != node.lower():
+                raise _server_error(f'check node "{check["Node"]}" does not match node "{node}"')
+            owner = check.get("ServiceID", "")
+            if owner not in ("", service_id) and await self._registrar.find(node, owner) is None:
+                raise _unknown_service(owner, check_id)
+            try:
+                checks[check_id] = owner, parse_catalog_check(check)
+            except ValidationError as error:
+                raise _server_error(str(error)) from None
+        return list(checks.values())
+
+    async def _store_result(self, node: str, check: CheckRequest) -> None:
+        """Stores an externally reported result. The cluster neither runs the check nor expires
+        it."""
+        await self._registrar.update_check(
+            node, check.definition.id, check.status, check.output, store_output=True
+        )
+
+    async def _deregister(self, raw: Mapping[str, Any]) -> ConsulResult:
+        body = read(CATALOG_DEREGISTRATION, raw)
+        self._check_datacenter(body)
+        node = body.get("Node", "")
+        if not node:
+            raise _server_error("Must provide node")
+        if body.get("ServiceID"):
+            await self._registrar.deregister(node, body["ServiceID"])
+        elif body.get("CheckID"):
+            await self._registrar.remove_check(node, body["CheckID"])
+        else:
+            await self._registrar.deregister_node(node)
+        return _TRUE
+
+
+def _unknown_service(service_id: str, check_id: str) -> ApiError:
+    return _server_error(f"Unknown service ID '{service_id}' for check ID '{check_id}'")
+
+
+def _server_error(text: str) -> ApiError:
+    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

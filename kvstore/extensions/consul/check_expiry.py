@@ -1,0 +1,221 @@
+"""Marks expired TTL checks as critical and deregisters services that stay critical.
+
+    a TTL check's lease expires        ─► the check becomes critical
+    critical for longer than allowed   ─► deregistration (DeregisterCriticalServiceAfter)
+
+Every member that serves the Consul API does this, the leader first. The writes are idempotent, so a
+second member finds nothing left to do. After a conflict, a write is retried only if the check
+still has no lease, because the conflict may be the client's next update.
+
+The store records when a check became critical by the writer's wall clock. A wrong or jumping clock
+must not deregister a live service, so each member measures the time on its monotonic clock from
+when it observed the change. It trusts the stored time only for checks that were already critical
+when it started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Collection, Iterable
+from functools import partial
+from typing import NamedTuple
+
+from kvstore.errors import EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.check_definitions import CheckDefinition
+from kvstore.extensions.consul.check_states import (
+    EXPIRED,
+    after_check_update,
+    critical_since_ms,
+    definitions_of,
+    heartbeat_check,
+)
+from kvstore.extensions.consul.model.services import node_of
+from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.registration import Registrar
+from kvstore.extensions.consul.view import ConsulView
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.instances import Instance
+from kvstore.model.names import InstanceName, ValidationError
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
+from kvstore.store.node.users import MEMBER
+
+__all__ = ("CheckReaper", "CriticalTimer")
+
+_LOG = logging.getLogger(__name__)
+
+
+class CheckReaper:
+    """Background task that expires checks on one member."""
+
+    def __init__(self, context: ServerContext, view: ConsulView, registrar: Registrar) -> None:
+        self._member = context.node
+        self._registry = context.registry
+        self._view = view
+        self._keys = view.keys
+        self._registrar = registrar
+        self._overdue = CriticalTimer()
+        self._missing: set[tuple[str, str]] = set()
+        """Checks that had no lease in the previous sweep. One miss is not enough, because this
+        member may not yet have seen a new service's lease."""
+
+    async def run(self) -> None:
+        """Runs until canceled."""
+        PRINCIPAL.set(MEMBER)
+        await self._view.settle()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.SWEEP_S):
+                    await self._keys.expired_event.wait()
+            self._keys.expired_event.clear()
+            if not self._member.is_leader:
+                await asyncio.sleep(limits.FOLLOWER_EXPIRY_DELAY_S)
+            try:
+                await self._handle_expired()
+                await self._sweep()
+                await self._sync_with_nodes()
+            except (EtcdError, ValidationError) as error:
+                _LOG.info("cannot expire Consul checks: %s; retrying", error)
+
+    async def _handle_expired(self) -> None:
+        """Marks the checks whose leases just expired as critical."""
+        await self._view.settle()
+        while self._keys.expired:
+            node, check_id = next(iter(self._keys.expired))
+            entry = self._view.find_by_check(node, check_id)
+            if entry is not None:
+                await self._fail(entry, self._expired_checks(entry.valid_instance))
+            self._keys.expired.pop((node, check_id), None)
+
+    async def _sweep(self) -> None:
+        """Scans all checks with a TTL or a deregistration timeout, in case an expiry was missed."""
+        for node in list(self._keys.nodes.values()):
+            for check in node.checks:
+                expire = partial(self._expire_node_check, check.definition.id)
+                if expire(node) is not node:
+                    await self._registrar.change_node(node.name, expire)
+        missing = set()
+        names = list(self._view.timed)
+        async for name in time_sliced(names):
+            entry = self._registry.catalog.entry(name)
+            if entry is None or entry.instance is None:
+                continue
+            if self._overdue.is_overdue(
+                entry.instance, self._member.clock(), self._member.wall_ms()
+            ):
+                await self._remove(entry)
+                continue
+            expired = self._expired_checks(entry.instance)
+            node_name = node_of(entry.instance)
+            missing |= {(node_name, check.id) for check in expired}
+            await self._fail(
+                entry, [each for each in expired if (node_name, each.id) in self._missing]
+            )
+        self._missing = missing
+        self._overdue.finish_sweep(names)
+
+    async def _sync_with_nodes(self) -> None:
+        """Applies node checks and node maintenance to services from definition files. Agents
+        register these through the registry API, which knows nothing about nodes."""
+        async for name in time_sliced(list(self._view.agent_managed)):
+            entry = self._registry.catalog.entry(name)
+            instance = entry.instance if entry is not None else None
+            if instance is not None and self._view.differs_from_node(instance):
+                await self._registrar.sync_with_node(instance)
+
+    def _expired_checks(self, instance: Instance) -> list[CheckDefinition]:
+        """Returns the service's expired TTL checks, excluding its heartbeat check."""
+        definitions = definitions_of(instance)
+        heartbeat = heartbeat_check(instance, definitions)
+        return [
+            each
+            for each in definitions
+            if each.ttl_s
+            and each.id != heartbeat
+            and not self._keys.is_alive(node_of(instance), each.id)
+        ]
+
+    async def _fail(self, entry: CatalogEntry, expired: Iterable[CheckDefinition]) -> None:
+        for check in expired:
+            expire = partial(self._expire_service_check, check)
+            try:
+                if expire(entry.valid_instance, 0) is not entry.instance:
+                    await self._registry.amend(entry.name, expire)
+            except ValidationError as error:  # the instance is already at the size limit
+                _LOG.warning(
+                    "%s: cannot mark expired check %r as critical: %s", entry.name, check.id, error
+                )
+
+    def _expire_service_check(
+        self, check: CheckDefinition, instance: Instance, now_ms: int
+    ) -> Instance:
+        """Returns the instance with the check marked as critical, if it is still expired."""
+        if not self._keys.try_settle() or check not in self._expired_checks(instance):
+            return instance
+        return after_check_update(
+            instance, check.id, "critical", EXPIRED, now_ms, is_heartbeat=False
+        )
+
+    def _expire_node_check(self, check_id: str, node: ConsulNode | None) -> ConsulNode | None:
+        """Returns the node with the check marked as critical, if it has expired."""
+        check = node.check(check_id) if node is not None else None
+        if node is None or check is None or check.status == "critical":
+            return node
+        if not check.definition.ttl_s or self._keys.is_alive(node.name, check_id):
+            return node
+        return node.after_check_update(check_id, "critical", EXPIRED, self._member.wall_ms())
+
+    async def _remove(self, entry: CatalogEntry) -> None:
+        """Deregisters a service unless it has changed since `entry` was read."""
+        if self._registry.catalog.entry(entry.name) is entry:
+            await self._registry.deregister(entry.name, CRITICAL_TOO_LONG, only_at=entry.revision)
+
+
+class _CriticalSince(NamedTuple):
+    """The time at which a check became critical."""
+
+    written_ms: int
+    """Unix time according to the writer's clock."""
+    at: float
+    """The same time on this member's monotonic clock."""
+
+
+class CriticalTimer:
+    """Tracks how long checks have been critical, as observed by one member."""
+
+    def __init__(self) -> None:
+        self._critical_since: dict[InstanceName, dict[str, _CriticalSince]] = {}
+        """Start times by instance and check ID."""
+        self._first_sweep = True
+        """Whether this is the first sweep, in which checks may already have been critical for
+        long."""
+
+    def is_overdue(self, instance: Instance, now: float, wall_ms: int) -> bool:
+        """Returns whether a check has been critical for longer than its deregistration timeout."""
+        before = self._critical_since.pop(instance.name, {})
+        critical_since: dict[str, _CriticalSince] = {}
+        overdue = False
+        for check in definitions_of(instance):
+            written_ms = critical_since_ms(instance, check) if check.after_s else None
+            if written_ms is None:
+                continue
+            since = before.get(check.id)
+            if since is None or since.written_ms != written_ms:
+                age_s = max(0, wall_ms - written_ms) / 1000 if self._first_sweep else 0.0
+                since = _CriticalSince(written_ms, now - age_s)
+            critical_since[check.id] = since
+            overdue = overdue or now - since.at > check.after_s
+        if critical_since:
+            self._critical_since[instance.name] = critical_since
+        return overdue
+
+    def finish_sweep(self, names: Collection[InstanceName]) -> None:
+        """Records the end of a sweep over `names` and discards the state of all other instances."""
+        self._first_sweep = False
+        for name in self._critical_since.keys() - names:
+            del self._critical_since[name]

@@ -1,0 +1,197 @@
+"""Handlers for cluster status and membership, and stubs for unsupported Consul features.
+
+Clients detect features from the version, so the API reports the Consul version that it emulates.
+The kvstore version is in a separate field.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from kvstore import __version__
+from kvstore.extensions.consul.nodes import node_id
+from kvstore.extensions.consul.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.response import DENIED, ConsulResult
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+
+__all__ = ("CONSUL_VERSION", "ClusterEndpoints", "Server", "servers_of")
+
+CONSUL_VERSION: Final = "1.22.0"
+"""The Consul version whose API is emulated."""
+_ALIVE: Final = 1
+_FAILED: Final = 4
+_DEBUG_CONFIG: Final = {
+    "ConnectEnabled": False,
+    "GRPCPort": -1,
+    "GRPCTLSPort": -1,
+    "DNSPort": -1,
+    "DNSAddrs": (),
+}
+"""The settings from which Nomad configures Connect proxies, all disabled. It warns without them."""
+
+
+class Server(NamedTuple):
+    """A cluster member, which Consul calls a server."""
+
+    id: int
+    name: str
+    host: str
+    port: int
+    alive: bool
+    """Whether it is this member or is connected to it."""
+    voter: bool
+
+    @property
+    def address(self) -> str:
+        """The peer address as `host:port`."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+async def servers_of(context: ServerContext) -> list[Server]:
+    """Returns the cluster members."""
+    node = context.node
+    alive = {node.member_id, *node.connected_members}
+    servers = []
+    for member in await node.members(False):
+        url = urlsplit(member.peer_urls[0] if member.peer_urls else "")
+        name, host = member.name or f"{member.id:x}", url.hostname or context.host
+        servers.append(
+            Server(member.id, name, host, url.port or 0, member.id in alive, not member.is_learner)
+        )
+    return servers
+
+
+class ClusterEndpoints:
+    """Status, membership and operator endpoints."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._node = context.node
+        self.routes = {
+            ("GET", "agent/self"): self._self,
+            ("GET", "agent/members"): self._members,
+            ("GET", "agent/version"): self._version,
+            ("GET", "status/leader"): self._leader,
+            ("GET", "status/peers"): self._peers,
+            ("GET", "operator/raft/configuration"): self._raft,
+            ("GET", "coordinate/nodes"): self._empty_list,
+            ("GET", "coordinate/datacenters"): self._empty_list,
+            ("GET", "config/"): self._config,
+            ("GET", "acl/"): self._acl,
+            ("PUT", "acl/"): self._acl,
+        }
+
+    async def _leader(self, _req: ConsulRequest) -> ConsulResult:
+        leaders = [
+            each for each in await servers_of(self._context) if each.id == self._node.leader_id
+        ]
+        return ConsulResult(leaders[0].address if leaders else "")
+
+    async def _peers(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([each.address for each in await servers_of(self._context)])
+
+    async def _version(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult(
+            {
+                "SHA": "",
+                "HumanVersion": CONSUL_VERSION,
+                "FIPS": "",
+                "Program": f"kvstore {__version__}",
+            }
+        )
+
+    async def _members(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            return ConsulResult([])
+        return ConsulResult([self._member(each) for each in await servers_of(self._context)])
+
+    def _member(self, server: Server) -> dict[str, Any]:
+        return {
+            "Name": server.name,
+            "Addr": server.host,
+            "Port": server.port,
+            "Tags": {
+                "role": "consul",
+                "dc": self._context.datacenter,
+                "id": node_id(server.name),
+                "port": str(server.port),
+                "build": f"{CONSUL_VERSION}:kvstore",
+                "vsn": "2",
+                "vsn_min": "2",
+                "vsn_max": "3",
+                "raft_vsn": "3",
+                "segment": "",
+                **({} if server.voter else {"read_replica": "1"}),
+            },
+            "Status": _ALIVE if server.alive else _FAILED,
+            "ProtocolMin": 1,
+            "ProtocolMax": 5,
+            "ProtocolCur": 2,
+            "DelegateMin": 2,
+            "DelegateMax": 5,
+            "DelegateCur": 4,
+        }
+
+    async def _self(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        datacenter = self._context.datacenter
+        agent = agent_of(req, self._context)
+        own = [each for each in await servers_of(self._context) if each.id == self._node.member_id]
+        return ConsulResult(
+            {
+                "Config": {
+                    "Datacenter": datacenter,
+                    "PrimaryDatacenter": datacenter,
+                    "NodeName": agent,
+                    "NodeID": node_id(agent),
+                    "Revision": f"kvstore {__version__}",
+                    "Server": True,
+                    "Version": CONSUL_VERSION,
+                },
+                "DebugConfig": _DEBUG_CONFIG,
+                "Coord": None,
+                "Member": self._member(own[0]) if own else None,
+                "Stats": {
+                    "consul": {"server": "true", "leader": str(self._node.is_leader).lower()}
+                },
+                "Meta": {},
+            }
+        )
+
+    async def _raft(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        servers = [
+            {
+                "ID": node_id(each.name),
+                "Node": each.name,
+                "Address": each.address,
+                "Leader": each.id == self._node.leader_id,
+                "ProtocolVersion": "3",
+                "Voter": each.voter,
+            }
+            for each in await servers_of(self._context)
+        ]
+        return ConsulResult({"Servers": servers, "Index": 0})
+
+    # ---- unsupported features ------------------------------------------------------------
+
+    async def _empty_list(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([], index=1)
+
+    async def _config(self, req: ConsulRequest) -> ConsulResult:
+        """Reports that there are no config entries. They belong to Consul Connect."""
+        kind, slash, name = req.name.partition("/")
+        if slash:
+            raise ApiError(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
+        return ConsulResult([], index=1)
+
+    async def _acl(self, _req: ConsulRequest) -> ConsulResult:
+        raise ApiError(
+            HTTPStatus.UNAUTHORIZED,
+            "ACL support disabled: manage users and tokens with `kvstore user` and `auth`",
+        )

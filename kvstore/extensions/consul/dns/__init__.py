@@ -1,0 +1,1 @@
+"""The DNS names that need Consul's prepared queries or other datacenters."""

@@ -1,0 +1,106 @@
+"""Selection of instances by one prepared query."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from kvstore.base.go_values import json_object
+from kvstore.extensions.consul.federation.datacenters import Datacenters
+from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.model.prepared_queries import (
+    CLIENT_NODE_ALIASES,
+    Query,
+    QuerySelector,
+    failover_order,
+    ttl_s_of,
+)
+from kvstore.extensions.consul.model.services import consul_data, node_of, service_of
+from kvstore.model.instances import Instance, consul_status
+
+__all__ = ("NODE_META", "Checks", "QueryExecution")
+
+NODE_META: Final = "node_meta"
+"""The key in a remote instance's `extra` that holds the metadata of its node."""
+
+Checks = Callable[[Instance, bytes], Iterable[tuple[str, str]]]
+"""Returns the ID and state of each check of an instance and its node, given the node's stored
+record."""
+
+
+class QueryExecution:
+    """A prepared query being executed."""
+
+    def __init__(
+        self,
+        query: Query,
+        near: str,
+        nodes: Mapping[str, tuple[bytes, bytes]],
+        checks: Checks,
+    ) -> None:
+        service = self._service = query["Service"]
+        selector = self._selector = QuerySelector(service)
+        self.near = near
+        """The node whose instances come first, or ""."""
+        self.ttl_s = ttl_s_of(query)
+        """The query's DNS TTL, or None if it sets none."""
+        self.is_for_client = service["Near"] in CLIENT_NODE_ALIASES
+        """Whether the answer depends on the client's address."""
+        self.depends_on_nodes = bool(selector.node_meta or selector.ignored)
+        """Whether the answer depends on node records."""
+        self._nodes = nodes
+        self._metas: dict[str, Mapping[str, str]] = {}
+        self._checks = checks
+
+    def matches(self, instance: Instance) -> bool:
+        """Returns whether the query selects this instance. Expensive conditions are evaluated
+        last."""
+        selector = self._selector
+        if selector.ignored:
+            checks = self._checks(instance, self._node(instance))
+            if not all(selector.accepts_state(state, id_) for id_, state in checks):
+                return False
+        elif not selector.accepts_state(consul_status(instance.status)):
+            return False
+        return (
+            selector.accepts_tags(_tags(instance))
+            and (
+                selector.accepts_meta(instance.metadata)
+                or selector.accepts_meta(service_of(instance)["Meta"])
+            )
+            and (not selector.node_meta or selector.accepts_node_meta(self._node_meta(instance)))
+        )
+
+    def is_near(self, instance: Instance) -> bool:
+        """Returns whether the instance is on the node that comes first."""
+        if node_of(instance).lower() == self.near.lower():
+            return True
+        return self.is_for_client and json_object(self._node(instance)).get("address") == self.near
+
+    def failover_targets(self, datacenters: Datacenters) -> list[RemoteDatacenter]:
+        """Returns the datacenters to fail over to, in order, when no local instance matches."""
+        return failover_order(self._service, datacenters.remotes, datacenters.nearest)
+
+    def _node(self, instance: Instance) -> bytes:
+        return self._nodes.get(node_of(instance).lower(), (b"", b"{}"))[1]
+
+    def _node_meta(self, instance: Instance) -> Mapping[str, str]:
+        stored = instance.extra.get(NODE_META)
+        if isinstance(stored, dict):
+            return stored
+        name = node_of(instance)
+        meta = self._metas.get(name)
+        if meta is None:
+            node = self._nodes.get(name.lower())
+            meta = self._metas[name] = {} if node is None else _meta_in(node[1])
+        return meta
+
+
+def _tags(instance: Instance) -> Iterable[str]:
+    """Returns all tags, including Consul tags that exceed the instance's limits."""
+    return service_of(instance)["Tags"] if "tags" in consul_data(instance) else instance.tags
+
+
+def _meta_in(node: bytes) -> Mapping[str, str]:
+    meta = json_object(node).get("meta")
+    return meta if isinstance(meta, dict) else {}

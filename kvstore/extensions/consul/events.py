@@ -1,0 +1,150 @@
+"""Handlers for `/v1/event/`: broadcasts user events and retains the most recent ones.
+
+The index of an event list is derived from the ID of its last event. Clients compute the same value
+for each event to skip those they have seen. If the index decreases, they reset and report every
+event again, so IDs are generated to yield increasing indexes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from functools import partial
+from http import HTTPStatus
+from random import getrandbits
+from typing import Any, Final
+from uuid import UUID
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
+from kvstore.extensions.consul.lookups import serialize
+from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
+from kvstore.extensions.consul.request import ConsulRequest
+from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.storage import Leases, read_ranges, readable, write
+from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+
+__all__ = ("EventEndpoints",)
+
+_FILTERS: Final = {"node": "NodeFilter", "service": "ServiceFilter", "tag": "TagFilter"}
+_ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
+
+
+class EventEndpoints:
+    """Endpoints under `/v1/event/`."""
+
+    def __init__(self, context: ServerContext, changes: KeyWatches, leases: Leases) -> None:
+        self._node = context.node
+        self._callers = context.authenticator
+        self._changes = changes
+        self._leases = leases
+        self.routes = {
+            ("PUT", "event/fire/"): self.fire,
+            ("GET", "event/list"): self.list,
+        }
+
+    async def fire(self, req: ConsulRequest) -> ConsulResult:
+        """Stores a new event and evicts the oldest ones beyond the limit."""
+        req.require_name("name")
+        payload = await req.body(limits.EVENT_BYTES_MAX)
+        revision, (existing,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
+        event: dict[str, Any] = {
+            "ID": _new_id(revision),
+            "Name": req.name,
+            "Payload": b64encode(payload).decode() or None,
+            **{field: _pattern(req, name) for name, field in _FILTERS.items()},
+            "Version": 1,
+            "LTime": 0,
+        }
+        value = json.dumps(event).encode()
+        writes = [delete_op(kv.key) for kv in existing.kvs[: 1 - limits.EVENTS_MAX]]
+        async with self._leases.granted(limits.EVENT_TTL_S) as lease:
+            writes.append(put_op(EVENTS + event["ID"].encode(), value, lease))
+            await write(self._node, TxnRequest(success=writes))
+        return ConsulResult(event)
+
+    async def list(self, req: ConsulRequest) -> ConsulResult:
+        """Lists recent events, oldest first. If the client has seen the latest, blocks until a new
+        event or the timeout."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + req.wait_s
+        while True:
+            build = partial(self._read, req)
+            revision, result = await self._changes.shared_result(req, _ALL_EVENTS, build)
+            left_s = deadline - loop.time()
+            if result.index != req.index or left_s <= 0:
+                return result
+            changed = await self._changes.wait_for_change(revision, _ALL_EVENTS, left_s)
+            await req.authenticate(self._callers)
+            if not changed:
+                return result
+
+    async def _read(self, req: ConsulRequest) -> RevisionedResult:
+        name = req.text("name")
+        revision, (result,) = await read_ranges(self._node, [_oldest_first()])
+        events = []
+        async for kv in time_sliced(readable(self._callers.permissions(), result.kvs)):
+            event = _parse_event(kv.value)
+            if event and name in ("", event["Name"]):
+                events.append({**event, "LTime": kv.create_revision})
+        index = _index_of(events[-1]["ID"]) if events else 1
+        return revision, ConsulResult(
+            body=await serialize(events, pretty=req.has("pretty")), index=index
+        )
+
+
+_HALF_BITS: Final = 64
+_RANDOM_BITS: Final = 20
+"""Number of random bits that distinguish events fired at the same revision."""
+
+
+def _new_id(revision: int) -> str:
+    """Returns a UUID whose index exceeds that of every event up to `revision`."""
+    index = (revision + 1 << _RANDOM_BITS) + getrandbits(_RANDOM_BITS)
+    # No index reaches the top two bits, so both halves start with the UUID variant bits. The 4 is
+    # the version number of a random UUID.
+    first = 0b10 << _HALF_BITS - 2 | getrandbits(_HALF_BITS - 2) & ~0xF000 | 0x4000
+    return str(UUID(int=first << _HALF_BITS | first ^ index))
+
+
+def _index_of(id_: str) -> int:
+    """Returns the XOR of the two halves of an event ID, as Consul clients compute it."""
+    number = UUID(id_).int
+    return number >> _HALF_BITS ^ number & (1 << _HALF_BITS) - 1
+
+
+def _parse_event(value: bytes) -> dict[str, Any]:
+    """Parses a stored event. Returns an empty dict for an invalid value."""
+    try:
+        event = json.loads(value)
+        UUID(event["ID"])
+    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        return {}
+    return event if isinstance(event, dict) and "Name" in event else {}
+
+
+def _oldest_first(**fields: Any) -> RangeRequest:
+    return RangeRequest(
+        key=EVENTS,
+        range_end=prefix_end(EVENTS),
+        sort_order=RangeRequest.ASCEND,
+        sort_target=RangeRequest.CREATE,
+        **fields,
+    )
+
+
+def _pattern(req: ConsulRequest, name: str) -> str:
+    text = req.text(name)
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise ApiError(
+            HTTPStatus.INTERNAL_SERVER_ERROR, f"Invalid {name} filter: {error}"
+        ) from None
+    return text

@@ -1,0 +1,120 @@
+"""The set of remote datacenters, by name and by round-trip time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.extensions.consul.federation.credentials import TlsContextLoader
+from kvstore.extensions.consul.federation.limits import MEASURE_INTERVAL_S
+from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+
+__all__ = ("Datacenters",)
+
+
+class Datacenters(Collector):
+    """All configured remote datacenters. Call `open` at startup and `close` at shutdown. Requests
+    are sent only on demand."""
+
+    def __init__(self, settings: DatacentersSettings) -> None:
+        self.own = settings.own
+        self._failover = settings.failover
+        self._trust = TlsContextLoader(settings.ca_file)
+        self._uses_tls = any(
+            url.startswith("https:") for urls in settings.urls.values() for url in urls
+        )
+        self.remotes = {
+            name: RemoteDatacenter(name, urls, self._trust, settings.token_files.get(name, ""))
+            for name, urls in settings.urls.items()
+        }
+        """Remote datacenters by name."""
+        self._measured_at = -math.inf
+        self._measuring: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        """Loads the configured CA and token files. Raises `UnusableFileError`."""
+        if self._uses_tls:
+            await self._trust.context()
+        for remote in self.remotes.values():
+            await remote.token()
+        if self._failover == (NEAREST,):
+            self._measure()
+
+    async def close(self) -> None:
+        """Closes all connections. In-flight requests fail with an error."""
+        for remote in self.remotes.values():
+            remote.close()
+        if self._measuring is not None:
+            self._measuring.cancel()
+            await asyncio.wait((self._measuring,))
+
+    # ---- by distance -----------------------------------------------------------------------
+
+    @property
+    def fails_over(self) -> bool:
+        """Whether failover to instances in other datacenters is enabled."""
+        return bool(self._failover)
+
+    def failover(self) -> list[RemoteDatacenter]:
+        """Returns the failover datacenters in order of preference."""
+        if self._failover == (NEAREST,):
+            return self.nearest()
+        return [self.remotes[name] for name in self._failover]
+
+    def nearest(self) -> list[RemoteDatacenter]:
+        """Returns the remote datacenters sorted by round-trip time. Unmeasured ones come last, in
+        configuration order."""
+        self._measure()
+        return sorted(
+            self.remotes.values(),
+            key=lambda each: math.inf if each.round_trip_s is None else each.round_trip_s,
+        )
+
+    async def by_distance(self) -> list[str]:
+        """Returns the names of all datacenters, the local one first and then by round-trip time."""
+        self._measure()
+        if self._measuring is not None and self._measured_at == -math.inf:
+            await asyncio.shield(self._measuring)
+        return [self.own, *(each.name for each in self.nearest())]
+
+    def _measure(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._measuring is None and loop.time() > self._measured_at + MEASURE_INTERVAL_S:
+            self._measuring = loop.create_task(self._measure_all())
+
+    async def _measure_all(self) -> None:
+        try:
+            await asyncio.gather(*(each.measure() for each in self.remotes.values()))
+            self._measured_at = asyncio.get_running_loop().time()
+        finally:
+            self._measuring = None
+
+    # ---- metrics ---------------------------------------------------------------------------
+
+    def describe(self) -> list[Metric]:
+        """Returns no metrics, so that registering the collector does not call `collect`."""
+        return []
+
+    def collect(self) -> Iterator[Metric]:
+        requests = CounterMetricFamily(
+            "kvstore_datacenter_requests",
+            "Requests to other datacenters.",
+            labels=["datacenter", "outcome"],
+        )
+        distance = GaugeMetricFamily(
+            "kvstore_datacenter_round_trip_seconds",
+            "Most recently measured round-trip time to another datacenter.",
+            labels=["datacenter"],
+        )
+        for name, remote in self.remotes.items():
+            requests.add_metric([name, "answered"], remote.succeeded)
+            requests.add_metric([name, "failed"], remote.failed)
+            if remote.round_trip_s is not None:
+                distance.add_metric([name], remote.round_trip_s)
+        yield requests
+        yield distance

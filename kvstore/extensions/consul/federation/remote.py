@@ -1,0 +1,294 @@
+"""Client for one remote datacenter's Consul API. Uses the first reachable server.
+
+Read-only requests fail over to the next server. A write is sent only once, on a new connection,
+because the server may be about to close an idle one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+from urllib.parse import urlsplit
+
+from kvstore.extensions.consul.federation.connection import Connection
+from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
+from kvstore.extensions.consul.federation.limits import (
+    CONNECT_TIMEOUT_S,
+    IDLE_CONNECTIONS_MAX,
+    IDLE_S,
+    MEASURE_TIMEOUT_S,
+    PROBE_INTERVAL_S,
+    REQUESTS_MAX,
+    RESPONSE_TIMEOUT_S,
+)
+from kvstore.security.handshake_errors import describe_error
+
+__all__ = ("RemoteDatacenter", "DatacenterUnreachableError")
+
+_LOG = logging.getLogger(__name__)
+_SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))
+_FAILOVER_STATUSES: Final = frozenset((502, 503, 504))
+"""Statuses from a server, or a proxy in front of it, that is temporarily unavailable."""
+_READY_PATH: Final = "/v1/status/leader"
+"""A cheap endpoint that needs no token."""
+_READY_BYTES_MAX: Final = 4096
+
+
+class DatacenterUnreachableError(ConnectionError):
+    """No response was received. The message gives the cause and whether the request may have been
+    executed."""
+
+
+class _Server:
+    """A remote server and its idle connections."""
+
+    __slots__ = ("host", "idle", "port", "secure", "url")
+
+    def __init__(self, url: str) -> None:
+        parts = urlsplit(url)
+        self.url = url
+        self.host = parts.hostname or ""
+        self.port = parts.port or 0
+        self.secure = parts.scheme == "https"
+        self.idle: deque[Connection] = deque()
+
+    @property
+    def name(self) -> str:
+        """The value of the Host header."""
+        return self.url.partition("://")[2]
+
+
+class RemoteDatacenter:
+    """A remote datacenter. Send requests with `request`, and call `close` at shutdown."""
+
+    def __init__(
+        self, name: str, urls: Sequence[str], trust: TlsContextLoader, token_file: str = ""
+    ) -> None:
+        self.name = name
+        self.round_trip_s: float | None = None
+        """The last measured round-trip time, or None if unmeasured or unreachable."""
+        self.succeeded = 0
+        self.failed = 0
+        self._servers = [_Server(url) for url in urls]
+        """Ordered with the most recently successful server first."""
+        self._trust = trust
+        self._token_file = token_file
+        self._open: set[Connection] = set()
+        self.is_unreachable = False
+        """Whether the last request failed on every server."""
+        self._probe_task: asyncio.Task[None] | None = None
+        self._probed_at = -math.inf
+        self._closed = False
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        target: str,
+        headers: Mapping[str, str],
+        body: bytes = b"",
+        *,
+        timeout_s: float = RESPONSE_TIMEOUT_S,
+    ) -> AsyncIterator[Connection]:
+        """Sends a request and yields the connection once the response headers are in. Leaving the
+        context discards any unread body.
+
+        `target` is the encoded path and query. Raises `DatacenterUnreachableError`.
+        """
+        server, connection = await self._send_with_failover(
+            method, target, headers, body, timeout_s
+        )
+        try:
+            yield connection
+        finally:
+            self._release(server, connection)
+
+    async def measure(self) -> None:
+        """Measures the round-trip time of a request."""
+        try:
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                for _ in range(2):  # the first request may include connection setup
+                    started = _now()
+                    async with self.request("GET", _READY_PATH, {}) as connection:
+                        took_s = _now() - started
+                        await connection.body(_READY_BYTES_MAX)
+        except OSError:
+            self.round_trip_s = None
+        else:
+            self.round_trip_s = took_s
+
+    def probe_soon(self) -> None:
+        """Starts a background probe of an unreachable datacenter, unless one ran recently."""
+        if (
+            self._probe_task is None
+            and _now() > self._probed_at + PROBE_INTERVAL_S
+            and not self._closed
+        ):
+            self._probed_at = _now()
+            self._probe_task = asyncio.get_running_loop().create_task(self._probe())
+
+    async def _probe(self) -> None:
+        try:
+            async with self.request("GET", _READY_PATH, {}, timeout_s=PROBE_INTERVAL_S):
+                pass
+        except DatacenterUnreachableError:
+            pass  # already counted in the metrics
+        finally:
+            self._probe_task = None
+
+    async def token(self) -> str:
+        """Returns the token for this member's own requests, or "". Raises `UnusableFileError`."""
+        return await read_token(self._token_file)
+
+    def close(self) -> None:
+        """Closes all connections. In-flight requests fail with an error."""
+        self._closed = True
+        if self._probe_task is not None:
+            self._probe_task.cancel()
+        for connection in list(self._open):
+            connection.close()
+
+    # ---- requests ------------------------------------------------------------------------
+
+    async def _send_with_failover(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
+    ) -> tuple[_Server, Connection]:
+        if self._closed:
+            raise DatacenterUnreachableError("this member is shutting down")
+        if len(self._open) >= REQUESTS_MAX:
+            raise DatacenterUnreachableError(
+                f"too many in-flight requests to {self.name} (limit {REQUESTS_MAX})"
+            )
+        errors = []
+        servers = list(self._servers)
+        last = servers[-1]
+        for server in servers:
+            request = _encode_request(method, target, {"Host": server.name, **headers}, body)
+            try:
+                connection = await self._acquire(server, fresh=method not in _SAFE)
+            except OSError as error:
+                errors.append(f"{server.url}: {_describe_error(error)}")
+                continue
+            try:
+                connection = await self._send(server, connection, request, method, timeout_s)
+            except OSError as error:
+                errors.append(f"{server.url}: {_describe_error(error)}")
+                if method not in _SAFE:
+                    self.failed += 1
+                    raise DatacenterUnreachableError(
+                        f"{errors[-1]}; the request may or may not have been executed"
+                    ) from None
+                continue
+            status = (await connection.head()).status
+            if status in _FAILOVER_STATUSES and method in _SAFE and server is not last:
+                errors.append(f"{server.url}: {status}")
+                self._drop(connection)
+                continue
+            self._succeeded(server)
+            return server, connection
+        self.failed += 1
+        reason = "; ".join(errors)
+        if not self.is_unreachable and not self._closed:
+            self.is_unreachable = True
+            self._probed_at = _now()
+            _LOG.warning("datacenter %s is unreachable: %s", self.name, reason)
+        raise DatacenterUnreachableError(reason)
+
+    def _succeeded(self, server: _Server) -> None:
+        self.succeeded += 1
+        if self._servers[0] is not server:
+            self._servers.remove(server)
+            self._servers.insert(0, server)
+        if self.is_unreachable:
+            self.is_unreachable = False
+            _LOG.info("datacenter %s is reachable again", self.name)
+
+    async def _send(
+        self,
+        server: _Server,
+        connection: Connection,
+        request: bytes,
+        method: str,
+        timeout_s: float,
+    ) -> Connection:
+        """Sends the request and waits for the response headers. Raises OSError."""
+        while True:
+            try:
+                connection.send(request, is_head=method == "HEAD")
+                await connection.head(timeout_s)
+            except BaseException as error:
+                self._drop(connection)
+                if connection.reused and isinstance(error, ConnectionError) and not self._closed:
+                    # The server closed the idle connection just as it was reused.
+                    connection = await self._acquire(server, fresh=True)
+                    continue
+                raise
+            return connection
+
+    # ---- connections -----------------------------------------------------------------------
+
+    async def _acquire(self, server: _Server, *, fresh: bool) -> Connection:
+        """Returns an idle connection or opens a new one. Raises OSError."""
+        oldest = _now() - IDLE_S
+        while server.idle and not fresh:
+            connection = server.idle.pop()
+            if connection.is_free and connection.idle_since > oldest:
+                return connection
+            self._drop(connection)
+        context = await self._trust.context() if server.secure else None
+        loop = asyncio.get_running_loop()
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            _, connection = await loop.create_connection(
+                Connection, server.host, server.port, ssl=context
+            )
+        self._open.add(connection)
+        return connection
+
+    def _release(self, server: _Server, connection: Connection) -> None:
+        if not connection.is_free or self._closed:
+            self._drop(connection)
+            return
+        connection.idle_since = _now()
+        server.idle.append(connection)
+        if len(server.idle) > IDLE_CONNECTIONS_MAX:
+            self._drop(server.idle.popleft())
+
+    def _drop(self, connection: Connection) -> None:
+        self._open.discard(connection)
+        connection.close()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _encode_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
+    """Serializes a request."""
+    lines = [
+        f"{method} {target} HTTP/1.1",
+        *(f"{name}: {value}" for name, value in headers.items()),
+    ]
+    if body or method not in _SAFE:
+        lines.append(f"Content-Length: {len(body)}")
+    for line in lines:
+        if "\r" in line or "\n" in line:
+            raise ValueError(f"request line or header contains a line break: {line!r:.80}")
+    return "\r\n".join((*lines, "", "")).encode("utf-8", "surrogateescape") + body
+
+
+def _describe_error(error: OSError) -> str:
+    """Returns a short description of a connection error."""
+    if isinstance(error, ssl.SSLError):
+        return describe_error(error)
+    if isinstance(error, TimeoutError) and not error.args:
+        return f"connect timed out after {CONNECT_TIMEOUT_S:g} s"
+    if error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno)
+    return error.strerror or str(error) or type(error).__name__

@@ -1,0 +1,1 @@
+"""Reads the catalog and the keys of a Consul cluster, for `service import`."""

@@ -1,0 +1,129 @@
+"""The rules by which `snapshot restore-prefix` and `make-mirror` write Consul's data.
+
+Sessions and their locks are never copied, and nothing is written that a session at the destination
+holds or depends on. `kvstore.extensions.consul.model.keys` describes the keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Final
+
+from kvstore.extensions.consul.check_states import definitions_of
+from kvstore.extensions.consul.model.keys import (
+    LOCKS,
+    NOTES,
+    QUERIES,
+    SESSIONS,
+    ConsulEntry,
+    Session,
+    StoredValue,
+    assemble_entry,
+    note_of,
+)
+from kvstore.extensions.consul.model.prepared_queries import stored_query
+from kvstore.extensions.consul.model.services import node_of
+from kvstore.extensions.consul.nodes import ALIVE
+from kvstore.model.instances import Instance
+from kvstore.model.key_copies import Copy, PendingWrites, Rule
+from kvstore.model.names import node_of_key
+from kvstore.pb.kv_pb2 import KeyValue
+
+__all__ = ("ConsulKeys", "check_node", "check_query", "check_service")
+
+_IN_USE: Final = "a Consul session depends on it"
+_SEMAPHORE: Final = 0xE0F69A2BAA414DE0
+"""The flags of a semaphore's keys. One of them lists the holders, and no session holds it."""
+
+
+class ConsulKeys(Rule):
+    """Copies a KV entry with its flags. Its lock index never decreases."""
+
+    def __init__(self, prefix: bytes, *, with_locked: bool = False) -> None:
+        """With `with_locked`, an entry that is locked at the source is copied without its lock."""
+        super().__init__()
+        self._prefix = prefix
+        self._with_locked = with_locked
+
+    def related(self, key: bytes) -> Sequence[bytes]:
+        return key, *(start + key.removeprefix(self._prefix) for start in (NOTES, LOCKS))
+
+    def differs(self, pending: PendingWrites, copy: Copy) -> bool:
+        live, original = self._entries(pending, copy)
+        return (
+            super().differs(pending, copy)
+            or live.flags != original.flags
+            or live.lock_index < original.lock_index
+        )
+
+    def skip_reason(self, pending: PendingWrites, copy: Copy) -> str:
+        live, original = self._entries(pending, copy)
+        if live.session:
+            return "locked by a Consul session"
+        if original.session and not self._with_locked:
+            return "was locked by a Consul session"
+        return "part of a Consul semaphore" if _SEMAPHORE in (live.flags, original.flags) else ""
+
+    def write(self, pending: PendingWrites, copy: Copy) -> None:
+        live, original = self._entries(pending, copy)
+        note = note_of(original._replace(lock_index=max(live.lock_index, original.lock_index)))
+        super().write(pending, copy)
+        note_key = self.related(copy.key)[1]
+        if note or pending.get(note_key):
+            pending.write(note_key, note if note and copy.original else None, copy.lease)
+
+    def _entries(self, pending: PendingWrites, copy: Copy) -> tuple[ConsulEntry, ConsulEntry]:
+        """Returns the entry at the destination and at the source. A missing one is empty."""
+        original = ConsulEntry(copy.source_key)
+        if copy.original and isinstance(copy.source_rule, ConsulKeys):
+            original = copy.source_rule._entry(copy.source_key, copy.original, copy.source)
+        return self._entry(copy.key, pending.get(copy.key), pending.get), original
+
+    def _entry(
+        self, key: bytes, value: KeyValue | None, get: Callable[[bytes], KeyValue | None]
+    ) -> ConsulEntry:
+        parts = (
+            None if kv is None else StoredValue(kv.value, kv.create_revision, kv.mod_revision, 0)
+            for kv in (value, *map(get, self.related(key)[1:]))
+        )
+        return assemble_entry(key, *parts).entry or ConsulEntry(key)
+
+
+def check_query(pending: PendingWrites, copy: Copy) -> str:
+    """Skips a prepared query that belongs to a session, or whose name another query has."""
+    if any(kv is not None and kv.lease for kv in (copy.original, pending.get(copy.key))):
+        return "belongs to a Consul session"
+    names = {_lookup_name(kv.value) for kv in pending.scan(QUERIES) if kv.key != copy.key}
+    is_taken = copy.original and _lookup_name(copy.original.value) in names - {None}
+    return "another prepared query has its name" if is_taken else ""
+
+
+@lru_cache(maxsize=10_000)
+def _lookup_name(value: bytes) -> str | None:
+    """Returns the name that selects a query. An empty one selects a template for all names."""
+    query = stored_query(value)
+    return query["Name"].lower() if query and (query["Name"] or query["Template"]["Type"]) else None
+
+
+def check_node(pending: PendingWrites, copy: Copy) -> str:
+    """Skips a node if replacing or deleting it could invalidate a session."""
+    sessions = _sessions_on(pending, node_of_key(copy.key))
+    return (
+        _IN_USE if any(each.node_created or each.check_ids - {ALIVE} for each in sessions) else ""
+    )
+
+
+def check_service(pending: PendingWrites, instance: Instance) -> str:
+    """Like `check_node`, for an instance at the destination."""
+    check_ids = {each.id for each in definitions_of(instance)}
+    sessions = _sessions_on(pending, node_of(instance)) if check_ids else []
+    return _IN_USE if any(each.check_ids & check_ids for each in sessions) else ""
+
+
+def _sessions_on(pending: PendingWrites, node: str) -> list[Session]:
+    return [
+        session
+        for kv in pending.scan(SESSIONS)
+        if (session := Session.read(kv.value)) and session.node == node
+    ]

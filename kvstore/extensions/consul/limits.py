@@ -1,0 +1,137 @@
+"""Limits and timeouts of the Consul API."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.extensions.consul.model.checks import DEFAULT_TIMEOUT_S
+
+__all__ = (
+    "CACHED_RESPONSES_MAX",
+    "CACHED_RESPONSE_BYTES_MAX",
+    "CACHED_ROW_BYTES",
+    "INLINE_RENDER_INSTANCES_MAX",
+    "BODY_BYTES_MAX",
+    "CHANGE_ATTEMPTS",
+    "CHECKED_TTL_S",
+    "CHECK_TIMEOUT_S",
+    "EVENTS_MAX",
+    "EVENT_BYTES_MAX",
+    "EVENT_TTL_S",
+    "PREFIX_READS_BYTES_MAX",
+    "GZIP_BYTES_MIN",
+    "INDEXED_PER_ITERATION",
+    "FOLLOWER_EXPIRY_DELAY_S",
+    "PERMANENT_LEASE_TTL_S",
+    "LOCK_DELAY_MAX_S",
+    "NODE_ATTEMPTS",
+    "PAGE_BYTES",
+    "REMOVAL_AFTER_MIN_S",
+    "SCOPES_IDLE_MAX",
+    "SCOPE_IDLE_S",
+    "SESSION_TTLS",
+    "SHARED_RESPONSE_TTL_S",
+    "SESSION_TTL_MAX_S",
+    "SESSION_TTL_MIN_S",
+    "RESTORE_BATCH_BYTES",
+    "RESTORE_BATCH_RECORDS",
+    "SNAPSHOT_ARCHIVE_BYTES_MAX",
+    "SNAPSHOT_BYTES_MAX",
+    "SNAPSHOT_RECORDS_MAX",
+    "SWEEP_S",
+    "WATCH_BATCH_BYTES",
+    "WATCH_BATCH_MESSAGES",
+    "TOPICS_MAX",
+    "TXN_OPERATIONS_MAX",
+    "VALUE_BYTES_MAX",
+    "WAIT_DEFAULT_S",
+    "WAIT_MAX_S",
+    "WAIT_JITTER_DIVISOR",
+    "WAKEUPS_PER_ITERATION",
+    "ZIPPED_INLINE_BYTES_MAX",
+)
+
+WAIT_DEFAULT_S: Final = 300.0
+WAIT_MAX_S: Final = 600.0
+"""Default and maximum wait time of a blocking query."""
+WAIT_JITTER_DIVISOR: Final = 16
+"""Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
+BODY_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Maximum size of a request body. Some endpoints have a lower limit."""
+GZIP_BYTES_MIN: Final = 1400
+"""Smaller responses fit in one packet and are not compressed."""
+ZIPPED_INLINE_BYTES_MAX: Final = 64 * 1024
+"""Larger responses are compressed in a thread."""
+
+CHECK_TIMEOUT_S: Final = DEFAULT_TIMEOUT_S
+"""Default timeout of a check."""
+CHECKED_TTL_S: Final = 30
+"""An instance with cluster-run checks becomes critical if no member runs them for this long."""
+REMOVAL_AFTER_MIN_S: Final = 60
+"""Smaller values of DeregisterCriticalServiceAfter are raised to this."""
+SWEEP_S: Final = 5.0
+"""Interval between scans for expired checks."""
+FOLLOWER_EXPIRY_DELAY_S: Final = 0.5
+"""Delay before a member other than the leader marks an expired check as critical."""
+
+SNAPSHOT_BYTES_MAX: Final = 128 * 1024 * 1024
+SNAPSHOT_RECORDS_MAX: Final = 500_000
+"""Maximum uncompressed size and number of a snapshot's records, which are held in memory."""
+SNAPSHOT_ARCHIVE_BYTES_MAX: Final = SNAPSHOT_BYTES_MAX + 1024 * 1024
+"""Maximum size of a snapshot with its headers, compressed or not."""
+RESTORE_BATCH_RECORDS: Final = 64
+RESTORE_BATCH_BYTES: Final = 256 * 1024
+"""Size of one write of a restore."""
+
+TOPICS_MAX: Final = 100_000
+"""Maximum number of topics with their own index. All others share the index of the most recently
+evicted topic."""
+WAKEUPS_PER_ITERATION: Final = 20
+"""Blocking queries completed per event loop iteration. Each takes about 150 µs."""
+INDEXED_PER_ITERATION: Final = 100
+"""Changed instances indexed per event loop iteration. Each takes about 50 µs."""
+
+WATCH_BATCH_MESSAGES: Final = 100
+WATCH_BATCH_BYTES: Final = 1024 * 1024
+"""Size of one batch read from a watch stream."""
+
+CACHED_RESPONSES_MAX: Final = 64
+CACHED_RESPONSE_BYTES_MAX: Final = 1024 * 1024
+"""Unused: the size of the shared cache is limited by `kvstore.registry.limits.CACHE_BYTES_MAX`."""
+CACHED_ROW_BYTES: Final = 450
+"""Estimated memory of a cached row in addition to its JSON."""
+INLINE_RENDER_INSTANCES_MAX: Final = 50
+"""Lookups of larger services are built in time slices. An instance takes about 50 µs."""
+
+VALUE_BYTES_MAX: Final = 512 * 1024
+"""Maximum size of a KV value."""
+TXN_OPERATIONS_MAX: Final = 128
+PAGE_BYTES: Final = 64 * 1024
+"""Page size for prefix reads."""
+PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024
+"""Maximum total size of concurrent prefix reads. Building the responses takes several times as much
+memory."""
+SHARED_RESPONSE_TTL_S: Final = 1.0
+"""How long the response to a blocking query is cached for identical requests."""
+SCOPE_IDLE_S: Final = 60.0
+"""How long keys stay watched after their last blocking query. Clients poll again immediately or
+after 30 seconds."""
+SCOPES_IDLE_MAX: Final = 10_000
+"""Above this number of scopes, idle scopes are closed immediately."""
+SESSION_TTL_MIN_S: Final = 10
+SESSION_TTL_MAX_S: Final = 86_400
+SESSION_TTLS: Final = 2
+"""A session expires after this multiple of its TTL without a renewal. Consul clients rely on it."""
+LOCK_DELAY_MAX_S: Final = 60.0
+"""Longer lock delays are capped, because a delay cannot be canceled."""
+PERMANENT_LEASE_TTL_S: Final = 9_000_000_000
+"""The maximum lease TTL, used for sessions without a TTL."""
+EVENTS_MAX: Final = 256
+EVENT_TTL_S: Final = 3600
+"""Maximum number and age of retained events."""
+EVENT_BYTES_MAX: Final = 64 * 1024
+"""Maximum size of an event payload."""
+
+# Unused, and retained for backward compatibility.
+CHANGE_ATTEMPTS: Final = 10
+NODE_ATTEMPTS: Final = 6

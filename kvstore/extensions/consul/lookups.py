@@ -1,0 +1,309 @@
+"""Service lookups, with blocking queries and cached responses.
+
+A request with an index blocks until the index advances. A change wakes many identical requests
+together, so the response is built and serialized for the first and cached for the rest (see
+`kvstore.registry.response_cache`). Building a long list yields to the event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from operator import itemgetter
+from typing import Any, Final, TypeVar
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.change_index import Topic
+from kvstore.extensions.consul.filtering import Predicate
+from kvstore.extensions.consul.model.services import node_of, service_id_of
+from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.response import ConsulResult, SharedBody, json_body
+from kvstore.extensions.consul.service_rows import (
+    ServiceQuery,
+    ServiceRenderer,
+    has_meta,
+    has_tags,
+    json_item,
+    json_list,
+    near_first,
+    order_of,
+)
+from kvstore.extensions.consul.view import (
+    ANY_CHANGE,
+    ConsulView,
+    node_dependency,
+    service_dependency,
+    topic_of,
+)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.foreign_names import label_of
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.routability import standby_rule
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+
+__all__ = (
+    "EVERYTHING",
+    "EntryWithNode",
+    "ServiceReader",
+    "Selecting",
+    "routable_rows",
+    "rows_of",
+    "requested_service",
+    "serialize",
+)
+
+T = TypeVar("T")
+Row = dict[str, Any]
+BuildValue = Callable[[], Awaitable[Any]]
+"""Builds a response value: a list, an object or None."""
+_NON_CACHE_KEY_PARAMS: Final = frozenset(
+    ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
+)
+"""Query parameters that do not affect the response body."""
+EVERYTHING: Final = (ANY_SERVICE, ANY_CHANGE)
+"""The cache dependencies of a response that may contain any instance or node."""
+
+
+EntryWithNode = tuple[CatalogEntry, ConsulNode]
+
+
+def requested_service(req: ConsulRequest) -> ServiceName:
+    """Returns the service named in the request path. Raises `ApiError`."""
+    req.require_name("service name")
+    # A name with a trailing slash can be queried, but is unlikely to be registered.
+    label = "" if req.name.endswith("/") else label_of(req.name)
+    return ServiceName(DEFAULT_NAMESPACE, label)
+
+
+def _service_order(entry: CatalogEntry) -> str:
+    return service_id_of(entry.valid_instance).lower()
+
+
+async def rows_of(
+    found: Iterable[T], row: Callable[[T], Row], test: Predicate | None = None
+) -> list[Row]:
+    """Builds a row for each item and returns those that pass `test`. Yields to the event loop
+    periodically."""
+    rows = []
+    async for each in time_sliced(found):
+        built = row(each)
+        if test is None or test(built):
+            rows.append(built)
+    return rows
+
+
+async def routable_rows(
+    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], test: Predicate
+) -> list[Row]:
+    """Like `rows_of` for a test that accepts only healthy instances; omits those on standby."""
+    healthy = []
+    async for each in time_sliced(found):
+        built = row(each)
+        if test(built):
+            healthy.append((each[0].valid_instance, built))
+    rule = standby_rule([instance for instance, _ in healthy])
+    return [built for instance, built in healthy if not rule.excludes(instance)]
+
+
+def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
+    """Parses `?node-meta=key:value`. A key's last value applies."""
+    return tuple(dict(pair.partition(":")[::2] for pair in req.values("node-meta")).items())
+
+
+# ---- responses -----------------------------------------------------------------------------------
+
+
+async def serialize(value: Any, *, pretty: bool) -> SharedBody:
+    """Serializes a response as JSON, yielding to the event loop between the items of a list."""
+    if not isinstance(value, list):
+        return SharedBody(json_body(value, pretty=pretty))
+    items = [json_item(each, pretty=pretty) async for each in time_sliced(value)]
+    return SharedBody(json_list(items, pretty=pretty))
+
+
+def _sized(body: SharedBody) -> tuple[SharedBody, int]:
+    """Returns a body with its estimated memory, allowing for its compressed form."""
+    return body, len(body.raw) * 9 // 8
+
+
+class ServiceReader:
+    """Instance lookup and response caching shared by all service endpoints."""
+
+    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+        self._context = context
+        self.datacenter = context.datacenter
+        self.view = view
+        self._catalog = context.registry.catalog
+        self._cache: CacheSection[SharedBody] = self._catalog.responses.section("consul")
+        self._renderer = ServiceRenderer(self._catalog, view, context.datacenter)
+
+    # ---- lookups -------------------------------------------------------------------------
+
+    async def of_service(
+        self, req: ConsulRequest, service: ServiceName, tags: Iterable[str] = ()
+    ) -> list[EntryWithNode]:
+        """Returns the instances that have all `tags` and match `?node-meta`, with their nodes.
+
+        As in Consul, they are ordered by node and then by ID, ignoring case.
+        """
+        catalog_service = self._catalog.service(service)
+        if catalog_service is None or not may_read(req.permissions, service):
+            return []
+        required = frozenset(tag.lower() for tag in tags)
+        node_meta = _node_meta(req)
+        chosen = []
+        async for entry in time_sliced(list(catalog_service.entries.values())):
+            if entry.instance is None or not has_tags(entry.instance, required):
+                continue
+            node = self.node_of(entry)
+            if has_meta(node, node_meta):
+                chosen.append((order_of(entry.instance, node), (entry, node)))
+        chosen.sort(key=itemgetter(0))
+        return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)
+
+    def near_first(self, req: ConsulRequest, items: list[T], node: Callable[[T], str]) -> list[T]:
+        """Moves the items on the `?near` node to the front."""
+        return near_first(self._near(req), items, node)
+
+    def _near(self, req: ConsulRequest) -> str:
+        near = req.text("near")
+        return agent_of(req, self._context) if near == "_agent" else near
+
+    def node_of(self, entry: CatalogEntry) -> ConsulNode:
+        return self.view.node_or_default(node_of(entry.valid_instance))
+
+    async def nodes(self, req: ConsulRequest) -> list[ConsulNode]:
+        """Returns the matching nodes that are visible to the client."""
+        found = []
+        node_meta = _node_meta(req)
+        async for name in time_sliced(self.view.node_names()):
+            node = self.view.node(name)
+            if node is None or not has_meta(node, node_meta):
+                continue
+            if req.permissions is None or self.on_node(req, name):
+                found.append(node)
+        return self.near_first(req, found, lambda node: node.name)
+
+    def on_node(self, req: ConsulRequest, name: str) -> list[CatalogEntry]:
+        """Returns the services of a node that the client may read, ordered by ID."""
+        entries = sorted(self.view.on_node(name), key=_service_order)
+        return [entry for entry in entries if may_read(req.permissions, entry.name.of)]
+
+    # ---- responses -----------------------------------------------------------------------
+
+    async def ready(self, req: ConsulRequest) -> None:
+        """Waits until the view satisfies the request's consistency mode."""
+        if req.has("consistent"):
+            await self._catalog.catch_up()
+        await self.view.settle()
+
+    async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
+        """Returns the topic's index. If the client's is current, first blocks until a change or the
+        timeout."""
+        await self.ready(req)
+        change_index = self.view.change_index
+        if req.index and change_index.index(topic) <= req.index:
+            with req.blocking() as seconds:
+                await change_index.wait(topic, req.index, seconds)
+            await self.view.settle()
+            await req.authenticate(self._context.authenticator)
+        return change_index.index(topic)
+
+    async def blocking_query(
+        self,
+        req: ConsulRequest,
+        topic: Topic,
+        build: BuildValue,
+        depends_on: Callable[[], Sequence[Hashable]] = lambda: EVERYTHING,
+    ) -> ConsulResult:
+        """Returns the response for a topic, blocking if the client's index is current. `depends_on`
+        returns the cache dependencies of what `build` reads."""
+        index = await self._wait(req, topic)
+        query = req.request.query
+        key = (
+            req.request.path,
+            req.permissions,
+            self._near(req),
+            *((name, text) for name, text in query.items() if name not in _NON_CACHE_KEY_PARAMS),
+        )
+
+        async def build_body() -> tuple[SharedBody, int]:
+            return _sized(await serialize(await build(), pretty=req.has("pretty")))
+
+        body = self._cache.get(key) or await self._cache.load(key, depends_on(), build_body)
+        return self._result(req, topic, index, body, self._cache.validator(key, body))
+
+    def _result(
+        self,
+        req: ConsulRequest,
+        topic: Topic,
+        index: int,
+        body: SharedBody,
+        is_cached: Callable[[], bool],
+    ) -> ConsulResult:
+        """Returns a result that the HTTP fast path may repeat until its body or index changes."""
+        if req.text("near") == "_agent":  # depends on the client's address
+            return ConsulResult(body=body, index=index)
+        view = self.view
+
+        def is_current() -> bool:
+            return view.try_settle() and view.change_index.index(topic) == index and is_cached()
+
+        return ConsulResult(body=body, index=index, is_current=is_current)
+
+    @staticmethod
+    def service_dependencies(service: ServiceName) -> Sequence[Hashable]:
+        """Returns the cache dependencies of a service's instances and their nodes."""
+        return service, service_dependency(service.service)
+
+    def node_dependencies(self, name: str) -> Sequence[Hashable]:
+        """Returns the cache dependencies of a node and its instances."""
+        return node_dependency(name), *{entry.name.of for entry in self.view.on_node(name)}
+
+    # ---- the instances of one service ----------------------------------------------------
+
+    async def service_query(
+        self, req: ConsulRequest, endpoint: str, test: Predicate | None, *, passing: bool = False
+    ) -> ConsulResult:
+        """Like `blocking_query`, for the "health" or "catalog" rows of the requested service."""
+        service = requested_service(req)
+        query = ServiceQuery(
+            endpoint,
+            service,
+            frozenset(tag.lower() for tag in req.values("tag")),
+            _node_meta(req),
+            req.text("filter"),
+            passing,
+            self._near(req),
+            req.has("pretty"),
+        )
+        topic = topic_of(endpoint, service.service)
+        index = await self._wait(req, topic)
+        if not may_read(req.permissions, service):
+            empty = SharedBody(json_list((), pretty=query.pretty))
+            return self._result(req, topic, index, empty, lambda: True)
+        body = self._cache.get(query) or await self._render(query, test)
+        return self._result(req, topic, index, body, self._cache.validator(query, body))
+
+    async def _render(self, query: ServiceQuery, test: Predicate | None) -> SharedBody:
+        """Builds and caches a body. For a small service, it does not yield to the event loop."""
+        renderer, depends_on = self._renderer, self.service_dependencies(query.service)
+        service = self._catalog.service(query.service)
+        if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
+            body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query, test))))
+            if service is not None:  # lookups of arbitrary names must not fill the cache
+                self._cache.put(query, body, size, depends_on)
+            return body
+
+        async def build() -> tuple[SharedBody, int]:
+            matches = [each async for each in time_sliced(renderer.matches(query, test))]
+            return _sized(SharedBody(renderer.body(query, matches)))
+
+        return await self._cache.load(query, depends_on, build)
+
+
+Selecting = ServiceReader
+"""Alias for backward compatibility."""

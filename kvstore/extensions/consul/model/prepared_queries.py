@@ -1,0 +1,224 @@
+"""Consul prepared queries: named, stored service lookups. Performs no I/O.
+
+The Consul API stores and executes them, and DNS executes them for names such as
+`NAME.query.consul`. Each is a key under `QUERIES`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, TypeAlias, TypeVar
+
+from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.extensions.consul.model.query_templates import render_template
+from kvstore.model.names import ValidationError
+
+__all__ = (
+    "QUERIES",
+    "QUERIES_END",
+    "CLIENT_NODE_ALIASES",
+    "MalformedQueryError",
+    "Query",
+    "QuerySelector",
+    "find_query",
+    "render_template",
+    "read_query",
+    "stored_query",
+    "failover_order",
+    "ttl_s_of",
+)
+
+T = TypeVar("T")
+
+QUERIES: Final = b"/kvstore/consul/queries/"
+QUERIES_END: Final = b"/kvstore/consul/queries0"
+CLIENT_NODE_ALIASES: Final = ("_agent", "_ip")
+"""Special node names that refer to the client's node."""
+
+Query: TypeAlias = dict[str, Any]
+"""A prepared query in the Consul API's format."""
+
+
+class MalformedQueryError(ValidationError):
+    """A definition has an unknown field or a field of the wrong type."""
+
+
+_FIELDS: Final[Query] = {
+    "Name": "",
+    "Session": "",
+    "Token": "",
+    "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": False},
+    "Service": {
+        "Service": "",
+        "Failover": {"NearestN": 0, "Datacenters": [], "Targets": []},
+        "OnlyPassing": False,
+        "IgnoreCheckIDs": [],
+        "Near": "",
+        "Tags": [],
+        "NodeMeta": {},
+        "ServiceMeta": {},
+        "Connect": False,
+    },
+    "DNS": {"TTL": ""},
+}
+"""All fields with their defaults."""
+_STRING_LISTS: Final = ("Datacenters", "IgnoreCheckIDs", "Tags")
+"""Fields that are lists of strings."""
+_READ_ONLY_FIELDS: Final = frozenset(("id", "createindex", "modifyindex"))
+_PREFIX_MATCH: Final = "name_prefix_match"
+
+
+def read_query(raw: Mapping[str, Any]) -> Query:
+    """Parses a query definition and fills in defaults.
+
+    Raises `MalformedQueryError`, or another `ValidationError` for an unsupported query.
+    """
+    query = _read(_FIELDS, raw, "the body")
+    if not query["Service"]["Service"]:
+        raise ValidationError("Must provide a Service name to query")
+    if query["Token"]:
+        raise ValidationError(
+            "storing a token in a query is not supported: send it when you execute the query"
+        )
+    template = query["Template"]
+    if template["Type"] not in ("", _PREFIX_MATCH):
+        raise ValidationError(f"Bad Template.Type '{template['Type']:.100}'")
+    if not template["Type"] and not query["Name"] and not query["Session"]:
+        raise ValidationError("Must be bound to a session, or have a name")
+    render_template(query, query["Name"])
+    return query
+
+
+def stored_query(value: bytes) -> Query | None:
+    """Parses a stored query. Returns None if the value is invalid."""
+    try:
+        raw = json.loads(value)
+        return {"ID": str(raw["ID"]), **read_query(raw)}
+    except (ValueError, RecursionError, LookupError, TypeError):
+        return None
+
+
+def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
+    """Parses an object with case-insensitive field names and fills in defaults."""
+    if not isinstance(raw, dict):
+        raise MalformedQueryError(f"{where} must be an object")
+    provided = {name.lower(): value for name, value in raw.items() if value is not None}
+    found: dict[str, Any] = {}
+    for name, default in fields.items():
+        value = provided.pop(name.lower(), None)
+        if isinstance(default, dict) and default:
+            found[name] = _read(default, value or {}, name)
+        elif value is None:
+            found[name] = default or (None if isinstance(default, (list, dict)) else default)
+        elif type(value) is not type(default) or (
+            name in _STRING_LISTS and not _are_strings(value)
+        ):
+            raise MalformedQueryError(f"invalid {name}: {value!r:.100}")
+        else:
+            found[name] = value
+    unknown = provided.keys() - _READ_ONLY_FIELDS
+    if unknown:
+        raise MalformedQueryError(f'json: unknown field "{min(unknown):.100}"')
+    return found
+
+
+def _are_strings(values: Iterable[Any]) -> bool:
+    return all(type(each) is str for each in values)
+
+
+def find_query(queries: Iterable[Query], name_or_id: str) -> Query | None:
+    """Returns the query with this ID or name, or otherwise renders the template with the longest
+    matching prefix.
+
+    Names are case-insensitive. An exact match takes precedence, because earlier versions stored
+    names that differ only in case. A template is not found by its ID, or by a name that
+    makes it too large.
+    """
+    lowered = name_or_id.lower()
+    case_insensitive_match: Query | None = None
+    best: Query | None = None
+    for query in queries:
+        name = query["Name"]
+        is_template = bool(query["Template"]["Type"])
+        if not is_template and (query["ID"] in (name_or_id, lowered) or name == name_or_id):
+            return query
+        if not is_template:
+            if name.lower() == lowered:
+                case_insensitive_match = case_insensitive_match or query
+        elif lowered.startswith(name.lower()) and (best is None or len(name) > len(best["Name"])):
+            best = query
+    if case_insensitive_match is not None or best is None:
+        return case_insensitive_match
+    try:
+        return render_template(best, name_or_id)
+    except ValidationError:
+        return None
+
+
+# ---- execution -----------------------------------------------------------------------------------
+
+
+class QuerySelector:
+    """A query's conditions on an instance, all of which must hold."""
+
+    __slots__ = ("_rejected_states", "_with", "_without", "ignored", "meta", "node_meta")
+
+    def __init__(self, service: Mapping[str, Any]) -> None:
+        """`service` is the query's `Service` object."""
+        self._rejected_states = ("critical", "warning") if service["OnlyPassing"] else ("critical",)
+        self.ignored = frozenset(service["IgnoreCheckIDs"] or ())
+        """IDs of the checks to ignore."""
+        tags = {tag.lower() for tag in service["Tags"] or ()}
+        self._without = {tag[1:] for tag in tags if tag.startswith("!")}
+        self._with = {tag for tag in tags if not tag.startswith("!")}
+        self.meta: Mapping[str, str] = service["ServiceMeta"] or {}
+        self.node_meta: Mapping[str, str] = service["NodeMeta"] or {}
+
+    def accepts_state(self, state: str, check_id: str = "") -> bool:
+        """Returns whether the state of a check, or of the whole instance, is acceptable."""
+        return state not in self._rejected_states or check_id in self.ignored
+
+    def accepts_tags(self, tags: Iterable[str]) -> bool:
+        """Returns whether `tags` has all required tags and no excluded ones."""
+        if not self._with and not self._without:
+            return True
+        found = {tag.lower() for tag in tags}
+        return self._with <= found and self._without.isdisjoint(found)
+
+    def accepts_meta(self, meta: Mapping[str, str] | None) -> bool:
+        """Returns whether `meta` includes the required service metadata."""
+        return self.meta.items() <= (meta or {}).items()
+
+    def accepts_node_meta(self, meta: Mapping[str, str] | None) -> bool:
+        """Returns whether `meta` includes the required node metadata."""
+        return self.node_meta.items() <= (meta or {}).items()
+
+
+def failover_order(
+    service: Mapping[str, Any], remotes: Mapping[str, T], nearest: Callable[[], Sequence[T]]
+) -> list[T]:
+    """Returns the datacenters to fail over to, in order, when no local instance matches.
+
+    `remotes` maps names to remote datacenters. `nearest` sorts them by distance and is called only
+    if the query needs it. Unknown datacenters are skipped.
+    """
+    failover = service["Failover"]
+    count = max(failover["NearestN"], 0)
+    first = nearest()[:count] if count else ()
+    targets = [each.get("Datacenter") for each in failover["Targets"] or () if type(each) is dict]
+    names = list(remotes)
+    named = [
+        remotes[each] for each in (*(failover["Datacenters"] or ()), *targets) if each in names
+    ]
+    return list(dict.fromkeys((*first, *named)))
+
+
+def ttl_s_of(query: Query) -> int | None:
+    """Returns the query's DNS TTL, or None if it is unset or invalid."""
+    text = query["DNS"]["TTL"]
+    try:
+        ttl_s = int(parse_duration(text)) if text else -1
+    except BadValueError:
+        return None
+    return ttl_s if 0 <= ttl_s < 2**31 else None

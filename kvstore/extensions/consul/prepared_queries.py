@@ -1,0 +1,320 @@
+"""Handlers for `/v1/query`: storing and executing prepared queries.
+
+Each query is a key under /kvstore/consul/queries/. A query that belongs to a session is attached to
+the session's lease.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import quote
+from uuid import uuid4
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.lookups import ServiceReader, routable_rows
+from kvstore.extensions.consul.model import prepared_queries as model
+from kvstore.extensions.consul.model.keys import lease_of
+from kvstore.extensions.consul.model.prepared_queries import (
+    CLIENT_NODE_ALIASES,
+    QUERIES,
+    QUERIES_END,
+    Query,
+    QuerySelector,
+    failover_order,
+    find_query,
+    render_template,
+    stored_query,
+    ttl_s_of,
+)
+from kvstore.extensions.consul.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.response import ConsulResult, bytes_of
+from kvstore.extensions.consul.rows import health_row
+from kvstore.extensions.consul.storage import read_ranges, readable, unchanged_since, write
+from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.bodies import parse_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.foreign_names import label_of
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
+from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvstore.registry.write_path import ConflictError
+
+__all__ = ("QueryEndpoints", "Query", "find_query", "render_template", "read_query", "stored_query")
+
+_LOG = logging.getLogger(__name__)
+_ID_CHARS: Final = 36
+
+
+class QueryEndpoints:
+    """Endpoints under `/v1/query`."""
+
+    def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
+        self._context = context
+        self._node = context.node
+        self._callers = context.authenticator
+        self._datacenter = context.datacenter
+        self._reader = reader
+        self.routes = {
+            ("POST", "query"): self.create,
+            ("GET", "query"): self.all,
+            ("GET", "query/"): self.one,
+            ("PUT", "query/"): self.update,
+            ("DELETE", "query/"): self.delete,
+        }
+
+    # ---- writing -------------------------------------------------------------------------
+
+    async def create(self, req: ConsulRequest) -> ConsulResult:
+        """Stores a new query and returns its ID."""
+        query = {"ID": str(uuid4()), **_validated_query(await req.object())}
+        await self._store(query, is_new=True)
+        return ConsulResult({"ID": query["ID"]})
+
+    async def update(self, req: ConsulRequest) -> ConsulResult:
+        """Replaces a query."""
+        _check_id(req.name)
+        query = {"ID": req.name, **_validated_query(await req.object())}
+        _, readable_queries = await self._read(permitted=True)
+        _check_exists(req.name, readable_queries)
+        await self._store(query, is_new=False)
+        return ConsulResult(body=b"")
+
+    async def delete(self, req: ConsulRequest) -> ConsulResult:
+        """Removes a query."""
+        _check_id(req.name)
+        _, queries = await self._read()
+        deletion = delete_op(QUERIES + bytes_of(req.name))
+        await write(self._node, TxnRequest(success=[deletion]))
+        # Reported after the write, so that only an authorized client learns whether it existed.
+        _check_exists(req.name, queries)
+        return ConsulResult(body=b"")
+
+    async def _store(self, query: Query, *, is_new: bool) -> None:
+        """Stores a query unless its name is already taken."""
+        lease = lease_of(query["Session"])
+        put = put_op(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
+
+        async def attempt() -> None:
+            revision, queries = await self._read()
+            if not is_new:
+                _check_exists(query["ID"], queries)
+            _check_name(query, queries)
+            if query["Session"] and lease not in self._node.machine.leases:
+                raise _failed(f"invalid session {json.dumps(query['Session'])}")
+            unchanged = unchanged_since(revision, QUERIES, QUERIES_END)
+            if not await write(self._node, TxnRequest(compare=[unchanged], success=[put])):
+                raise ConflictError
+
+        await self._context.registry.writes.run((QUERIES,), attempt)
+
+    async def _read(self, *, permitted: bool = False) -> tuple[int, list[Query]]:
+        """Returns all queries, or with `permitted` those that the client may read."""
+        range_request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
+        revision, (result,) = await read_ranges(self._node, [range_request])
+        found = readable(self._callers.permissions(), result.kvs) if permitted else result.kvs
+        queries = []
+        for kv in found:
+            query = stored_query(kv.value)
+            if query is not None:
+                indexes = {"CreateIndex": kv.create_revision, "ModifyIndex": kv.mod_revision}
+                queries.append({**query, **indexes})
+        return revision, queries
+
+    async def _require(self, id_: str) -> tuple[int, Query]:
+        _check_id(id_)
+        revision, queries = await self._read(permitted=True)
+        for query in queries:
+            if query["ID"] == id_:
+                return revision, query
+        raise _not_found()
+
+    # ---- reading and executing -----------------------------------------------------------
+
+    async def all(self, _req: ConsulRequest) -> ConsulResult:
+        """Lists all queries."""
+        revision, queries = await self._read(permitted=True)
+        return ConsulResult(queries, revision)
+
+    async def one(self, req: ConsulRequest) -> ConsulResult:
+        """Gets, executes or explains one query, depending on the path."""
+        name_or_id, _, what = req.name.rpartition("/")
+        build = {"execute": self._execute, "explain": self._explain}.get(what)
+        if build is None or not name_or_id:
+            revision, query = await self._require(req.name)
+            return ConsulResult([query], revision)
+        return await self._run(req, name_or_id, build)
+
+    async def _run(
+        self,
+        req: ConsulRequest,
+        name_or_id: str,
+        build: Callable[[ConsulRequest, Query], Awaitable[dict[str, Any]]],
+    ) -> ConsulResult:
+        """Executes or explains a query. Executing needs read access only to the service; explaining
+        needs read access to the query."""
+        revision, queries = await self._read(permitted=build == self._explain)
+        if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
+            raise _error("prepared query templates can only be resolved by name, not by ID")
+        query = find_query(queries, name_or_id)
+        if query is None:
+            raise _not_found()
+        fields = {
+            **await build(req, query),
+            "Index": revision,
+            "LastContact": 0,
+            "KnownLeader": True,
+        }
+        return ConsulResult(fields, revision)
+
+    async def _explain(self, _req: ConsulRequest, query: Query) -> dict[str, Any]:
+        return {"Query": query}
+
+    async def _execute(self, req: ConsulRequest, query: Query) -> dict[str, Any]:
+        definition = query["Service"]
+        if not definition["Service"]:  # a template's capture group was empty
+            return self._result(query, [], self._datacenter, 0)
+        selector = QuerySelector(definition)
+        service = ServiceName(DEFAULT_NAMESPACE, label_of(definition["Service"]))
+        found = await self._reader.of_service(req, service)
+        rows = await routable_rows(
+            found,
+            lambda each: health_row(*each, self._datacenter),
+            lambda row: _matches(row, selector),
+        )
+        datacenter, failovers = self._datacenter, 0
+        if not rows:
+            datacenters = self._context.datacenters
+            for remote in (
+                failover_order(definition, datacenters.remotes, datacenters.nearest)
+                if datacenters
+                else ()
+            ):
+                failovers += 1
+                rows = await _remote_rows(remote, req, definition["Service"], selector)
+                if rows:
+                    datacenter = remote.name
+                    break
+        random.shuffle(rows)
+        near = req.text("near") or definition["Near"]
+        if near in CLIENT_NODE_ALIASES:
+            client = agent_of(req, self._context)
+            rows.sort(
+                key=lambda row: client not in (row["Node"]["Node"], row["Node"].get("Address"))
+            )
+        elif near:
+            rows.sort(key=lambda row: str(row["Node"]["Node"]).lower() != near.lower())
+        count = req.number("limit", "Invalid limit")
+        return self._result(query, rows[:count] if count else rows, datacenter, failovers)
+
+    @staticmethod
+    def _result(
+        query: Query, rows: list[dict[str, Any]], datacenter: str, failovers: int
+    ) -> dict[str, Any]:
+        return {
+            "Service": query["Service"]["Service"],
+            "Nodes": rows,
+            "DNS": query["DNS"],
+            "Datacenter": datacenter,
+            "PeerName": "",
+            "Failovers": failovers,
+        }
+
+
+async def _remote_rows(
+    remote: RemoteDatacenter, req: ConsulRequest, service: str, selector: QuerySelector
+) -> list[dict[str, Any]]:
+    """Returns the matching instances in a remote datacenter, or none if it is unreachable or denies
+    the request."""
+    headers = {"X-Consul-Token": req.token} if req.token else {}
+    try:
+        name = quote(service, safe="")
+        async with remote.request(
+            "GET", f"/v1/health/service/{name}?dc={remote.name}", headers
+        ) as connection:
+            status, _ = await connection.head()
+            body = await connection.body(limits.BODY_BYTES_MAX)
+        rows = await parse_body(body, json.loads) if status == HTTPStatus.OK else None
+        return [row for row in rows or () if _matches(row, selector)]
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        _LOG.info("prepared query skipped datacenter %s: %s", remote.name, error)
+        return []
+
+
+def _matches(row: dict[str, Any], selector: QuerySelector) -> bool:
+    """Returns whether a `health/service` row matches the query."""
+    service, node = row["Service"], row["Node"]
+    return (
+        all(selector.accepts_state(each["Status"], each["CheckID"]) for each in row["Checks"])
+        and selector.accepts_tags(service["Tags"] or ())
+        and selector.accepts_meta(service.get("Meta"))
+        and selector.accepts_node_meta(node.get("Meta"))
+    )
+
+
+def _validated_query(body: Mapping[str, Any]) -> Query:
+    """Parses and validates a query for storage. Raises `ApiError`."""
+    query = read_query(body)
+    ttl = query["DNS"]["TTL"]
+    if ttl and ttl_s_of(query) is None:
+        text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
+        raise _error(text)
+    failover = query["Service"]["Failover"]
+    if failover["NearestN"] < 0:
+        raise _error(f"Invalid prepared query: Bad NearestN '{failover['NearestN']}', must be >= 0")
+    if failover["Targets"] and (failover["NearestN"] or failover["Datacenters"]):
+        raise _error("Invalid prepared query: set either Targets, or NearestN and Datacenters")
+    return query
+
+
+def _check_exists(id_: str, queries: list[Query]) -> None:
+    if all(each["ID"] != id_ for each in queries):
+        raise _error(f"Cannot modify non-existent prepared query: '{id_}'")
+
+
+def _check_name(query: Query, queries: list[Query]) -> None:
+    """Raises `ApiError` if a lookup could not tell `query` from one of the stored `queries`."""
+    name = query["Name"]
+    for other in queries:
+        if other["ID"] == name.lower():
+            raise _failed(f"name '{name}' aliases an existing query ID")
+        if other["ID"] == query["ID"] or other["Name"].lower() != name.lower():
+            continue
+        if name:
+            raise _failed(f"name '{name}' aliases an existing query name")
+        if query["Template"]["Type"] and other["Template"]["Type"]:
+            raise _failed("a query template with an empty name already exists")
+
+
+def read_query(fields: Mapping[str, Any]) -> Query:
+    """Parses a query definition and fills in defaults. Raises `ApiError`."""
+    try:
+        return model.read_query(fields)
+    except model.MalformedQueryError as error:
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
+    except ValidationError as error:
+        text = f"Invalid prepared query: {error}"
+        raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text) from None
+
+
+def _check_id(id_: str) -> None:
+    if len(id_) != _ID_CHARS:
+        raise _failed("Invalid prepared query ID: UUID must be 36 characters")
+
+
+def _not_found() -> ApiError:
+    return ApiError(HTTPStatus.NOT_FOUND, "Query not found")
+
+
+def _failed(reason: str) -> ApiError:
+    return _error(f"raft apply failed: {reason}")
+
+
+def _error(text: str) -> ApiError:
+    """Consul reports invalid queries with status 500."""
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

@@ -1,0 +1,218 @@
+"""Parses the parameters, token and body of a Consul API request."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+from aiohttp import web
+
+from kvstore.base import fast_json
+from kvstore.base.audit_notes import note_body
+from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.extensions.consul import limits
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.cross_origin import address_of
+from kvstore.frontends.http.fast_path import SharedWait, offer_write
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.replays import Write
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.users import Principal, UserPermissions
+
+__all__ = ("ConsulRequest", "agent_of", "json_of")
+
+T = TypeVar("T")
+
+_DECODE_FAILED: Final = "Request decode failed"
+_FALSE: Final = ("false", "f", "0")
+_TRUE: Final = ("", "true", "t", "1")
+
+
+class ConsulRequest:
+    """A Consul API request. Invalid parameters raise `ApiError`."""
+
+    __slots__ = (
+        "_body",
+        "_require_identity",
+        "index",
+        "name",
+        "permissions",
+        "request",
+        "token",
+        "wait_s",
+    )
+
+    def __init__(
+        self,
+        request: web.Request,
+        name: str,
+        require_identity: Callable[[], None] = allow_anonymous,
+    ) -> None:
+        """`require_identity` raises unless this member can identify the caller."""
+        self._require_identity = require_identity
+        self._body: bytes | None = None
+        """The body, cached because the request may later be forwarded to another datacenter."""
+        self.request = request
+        self.name = name
+        """The decoded rest of the path after the route. May contain slashes."""
+        self.token = _token(request)
+        self.permissions: UserPermissions | None = None
+        """The client's permissions; None means unrestricted. Refreshed after blocking."""
+        self.index = self.number("index", "Invalid index")
+        """The client's `?index`; with 0 the request does not block."""
+        self.wait_s = _with_jitter(self._wait())
+        """Maximum time that a blocking query waits for a change."""
+
+    @property
+    def client(self) -> str:
+        """The client's IP address, or "" if the client is on this host."""
+        transport = self.request.transport
+        name = transport.get_extra_info("peername") if transport is not None else None
+        address = address_of(str(name[0])) if isinstance(name, tuple) else None
+        return "" if address is None or address.is_loopback else str(address)
+
+    async def authenticate(self, authenticator: HttpAuthenticator) -> None:
+        """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
+        during which the token may have expired."""
+        self.permissions = await authenticator.authenticate(self.request, self.token)
+
+    # ---- parameters ------------------------------------------------------------------------
+
+    def require_name(self, what: str) -> str:
+        """Returns the name in the path. If it is empty, raises `ApiError` reporting `what` as
+        missing."""
+        if not self.name:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Missing {what}")
+        return self.name
+
+    def has(self, name: str) -> bool:
+        """Returns whether a parameter is present. Most Consul flags ignore their value."""
+        return name in self.request.query
+
+    def text(self, name: str, default: str = "") -> str:
+        return self.request.query.get(name, default)
+
+    def values(self, name: str) -> Sequence[str]:
+        """Returns all values of a repeatable parameter."""
+        return self.request.query.getall(name, ())
+
+    def number(self, name: str, error_message: str) -> int:
+        """Parses a non-negative integer parameter, which defaults to 0."""
+        number = parse_unsigned(self.text(name) or "0", digits=20)
+        if number is None:
+            raise ApiError(HTTPStatus.BAD_REQUEST, error_message)
+        return number
+
+    def flag(self, name: str) -> bool:
+        """Parses a flag whose value matters, such as `?passing=false`."""
+        if not self.has(name):
+            return False
+        value = self.text(name).lower()
+        if value in _FALSE:
+            return False
+        if value in _TRUE:
+            return True
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+
+    def _wait(self) -> float:
+        text = self.text("wait")
+        try:
+            seconds = parse_duration(text) if text else 0.0
+        except BadValueError:
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
+        return min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
+
+    def blocking(self) -> SharedWait:
+        """Returns the context in which to wait for a change. Identical queries share the wait."""
+        return SharedWait(
+            self.request, partial(_with_jitter, self._wait()), shared=not self.has("consistent")
+        )
+
+    # ---- body ----------------------------------------------------------------------------
+
+    async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
+        """Returns the request body. Raises `BodyTooLargeError`."""
+        if self._body is None:
+            self._body = await read_body(self.request, max_bytes, self._require_identity)
+        if len(self._body) > max_bytes:
+            raise BodyTooLargeError(len(self._body), max_bytes)
+        return self._body
+
+    async def json(self, error_prefix: str = _DECODE_FAILED) -> Any:
+        """Parses the body as JSON, regardless of its Content-Type."""
+        return await parse_body(await self.body(), partial(json_of, error_prefix=error_prefix))
+
+    async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
+        """Parses the body, which must be a JSON object."""
+        return note_body(_as_object(await self.json(error_prefix), error_prefix))
+
+    async def write(self, apply: Callable[[Mapping[str, Any]], Awaitable[T]], usual: T) -> T:
+        """Passes the body's JSON object to `apply`, and returns its result.
+
+        If that is `usual`, the HTTP fast path calls `apply` itself for later requests that differ
+        only in their body. It must not refer to this request.
+        """
+        result = await apply(await self.object())
+        if result is usual:
+            offer_write(self.request, Write(partial(_apply_as, PRINCIPAL.get(), apply), usual))
+        return result
+
+
+def _apply_as(
+    principal: Principal | None, apply: Callable[[Mapping[str, Any]], Awaitable[T]], body: bytes
+) -> Awaitable[T]:
+    PRINCIPAL.set(principal)
+    return apply(_as_object(json_of(body), _DECODE_FAILED))
+
+
+def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:
+    if not isinstance(value, dict):
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+    return value
+
+
+def _with_jitter(seconds: float) -> float:
+    return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
+
+
+def agent_of(req: ConsulRequest, context: ServerContext) -> str:
+    """Returns the name of the client's implicit agent node, which is the client's address."""
+    return req.client or context.host or "127.0.0.1"
+
+
+def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:
+    """Parses a JSON body. Raises `ApiError`."""
+    if not body.strip():
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
+    try:
+        return fast_json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"
+        ) from None
+
+
+def _describe_json_error(error: Exception) -> str:
+    """Describes a JSON parse error."""
+    if not isinstance(error, json.JSONDecodeError):
+        return str(error)
+    rest = error.doc[error.pos :].lstrip()
+    if not rest or error.msg.startswith("Unterminated string"):
+        return "unexpected EOF"
+    return f"invalid character {rest[0]!r} at byte {error.pos}: {error.msg}"
+
+
+def _token(request: web.Request) -> str:
+    """Returns the client's token from a header or the query string."""
+    token = request.headers.get("X-Consul-Token", "")
+    if not token:
+        kind, _, rest = request.headers.get("Authorization", "").partition(" ")
+        token = rest.strip() if kind.lower() == "bearer" else ""
+    return token or request.query.get("token", "")

@@ -1,0 +1,245 @@
+"""Handlers for `/v1/session/`. Sessions own locks and are backed by leases."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
+
+from kvstore.base.audit_notes import note_kind
+from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
+from kvstore.extensions.consul.lookups import serialize
+from kvstore.extensions.consul.model.keys import (
+    DELETE,
+    RELEASE,
+    SESSIONS,
+    Session,
+    lease_of,
+    new_id,
+    prefix_end,
+)
+from kvstore.extensions.consul.nodes import ALIVE
+from kvstore.extensions.consul.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.response import ConsulResult, bytes_of
+from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
+from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, readable, write
+from kvstore.frontends.grpc.keys import put_op
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+
+__all__ = ("SessionEndpoints", "read_session")
+
+_ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
+_NS_MAX: Final = 1 << 63
+_SECONDS_BELOW: Final = 1000
+"""A lock delay below this value is in seconds; any other is in nanoseconds."""
+
+
+class _SessionList(NamedTuple):
+    revision: int
+    sessions: Sequence[dict[str, Any]]
+
+
+class SessionEndpoints:
+    """Endpoints under `/v1/session/`."""
+
+    def __init__(
+        self,
+        context: ServerContext,
+        changes: KeyWatches,
+        leases: Leases,
+        checks: SessionChecks | None = None,
+    ) -> None:
+        """Without `checks`, a session that depends on a health check is rejected."""
+        self._checks = checks
+        self._context = context
+        self._node = context.node
+        self._changes = changes
+        self._leases = leases
+        self.routes = {
+            ("PUT", "session/create"): self.create,
+            ("PUT", "session/destroy/"): self.destroy,
+            ("PUT", "session/renew/"): self.renew,
+            ("GET", "session/info/"): self.info,
+            ("GET", "session/node/"): self.of_node,
+            ("GET", "session/list"): self.all,
+        }
+
+    async def create(self, req: ConsulRequest) -> ConsulResult:
+        """Grants a lease and attaches a key that describes the session."""
+        fields = await _body(req)
+        session = read_session(fields, agent_of(req, self._context))
+        lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
+        async with self._leases.granted(lease_ttl_s) as lease:
+            session = session._replace(id=new_id(lease, secrets.randbits(64)))
+            permit_key(self._node, _key(session.id))  # before revealing the status of any check
+            if self._checks is not None:
+                session = await self._checks.admit(session)
+            elif failure := failed_check(session, {}):
+                raise _server_error(failure)
+            put = put_op(_key(session.id), session.stored(), lease)
+            await write(self._node, TxnRequest(success=[put]))
+        return ConsulResult({"ID": session.id})
+
+    async def destroy(self, req: ConsulRequest) -> ConsulResult:
+        """Destroys a session and releases its locks. Idempotent."""
+        id_ = req.require_name("session")
+        permit_key(self._node, _key(id_))
+        if (await self._find(id_)).sessions:
+            await self._leases.revoke(lease_of(req.name))
+        return ConsulResult(True)
+
+    async def renew(self, req: ConsulRequest) -> ConsulResult:
+        """Restarts a session's TTL."""
+        note_kind(None)
+        id_ = req.require_name("session")
+        lease = lease_of(id_)
+        with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+            found = await self._find(id_)
+            renewed = found.sessions and await self._leases.renew(lease)
+        if not renewed:
+            raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+        return ConsulResult(found.sessions, found.revision)
+
+    async def info(self, req: ConsulRequest) -> ConsulResult:
+        """Returns one session."""
+        return await self._list_sessions(req, [(_key(req.require_name("session")), b"")])
+
+    async def all(self, req: ConsulRequest) -> ConsulResult:
+        """Lists all sessions."""
+        return await self._list_sessions(req, _ALL_SESSIONS)
+
+    async def of_node(self, req: ConsulRequest) -> ConsulResult:
+        """Lists the sessions that belong to a node."""
+        return await self._list_sessions(req, _ALL_SESSIONS, req.require_name("node name"))
+
+    async def _list_sessions(
+        self, req: ConsulRequest, ranges: Ranges, node: str = ""
+    ) -> ConsulResult:
+        async def build() -> RevisionedResult:
+            found = await self._read(ranges, node)
+            body = await serialize(found.sessions, pretty=req.has("pretty"))
+            return found.revision, ConsulResult(body=body)
+
+        return await self._changes.blocking_query(req, ranges, build)
+
+    # ---- store access --------------------------------------------------------------------
+
+    async def _find(self, id_: str) -> _SessionList:
+        return await self._read([(_key(id_), b"")])
+
+    async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
+        """Returns the sessions visible to the client, optionally only those of one node."""
+        requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
+        revision, (result,) = await read_ranges(self._node, requests)
+        sessions = []
+        async for kv in time_sliced(
+            readable(self._context.authenticator.permissions(), result.kvs)
+        ):
+            session = Session.read(kv.value)
+            if session is not None and node in ("", session.node):
+                sessions.append(session.to_json(kv.mod_revision))
+        return _SessionList(revision, sessions)
+
+
+def _key(id_: str) -> bytes:
+    return SESSIONS + bytes_of(id_)
+
+
+async def _body(req: ConsulRequest) -> Mapping[str, Any]:
+    """Returns the fields of the optional request body, keyed by lowercase name."""
+    if not (await req.body()).strip():
+        return {}
+    return {name.lower(): value for name, value in (await req.object()).items()}
+
+
+def read_session(fields: Mapping[str, Any], agent: str) -> Session:
+    """Parses a session definition, without assigning an ID. Like Consul, ignores unknown fields."""
+    behavior = _text(fields, "Behavior") or RELEASE
+    if behavior not in (RELEASE, DELETE):
+        raise _server_error(f"Invalid Behavior setting '{behavior}'")
+    node_checks, legacy_checks = _check_ids(fields, "NodeChecks"), _check_ids(fields, "Checks")
+    # Both fields default to serfHealth, and an empty list in either one empties the other.
+    if not legacy_checks:
+        node_checks = ()
+    elif legacy_checks == (ALIVE,) or not node_checks:
+        legacy_checks = ()
+    service_checks = tuple(
+        _text({name.lower(): value for name, value in each.items()}, "ID")
+        for each in _list(fields, "ServiceChecks", dict)
+    )
+    ttl = _text(fields, "TTL")
+    _ttl_s(ttl)
+    return Session(
+        "",
+        _text(fields, "Name"),
+        _text(fields, "Node") or agent,
+        _lock_delay_ns(fields.get("lockdelay")),
+        behavior,
+        ttl,
+        node_checks,
+        service_checks,
+        legacy_checks,
+    )
+
+
+def _text(fields: Mapping[str, Any], name: str) -> str:
+    value = fields.get(name.lower()) or ""
+    if not isinstance(value, str):
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a string")
+    return value
+
+
+def _check_ids(fields: Mapping[str, Any], name: str) -> tuple[str, ...]:
+    return tuple(_list(fields, name, str)) if name.lower() in fields else (ALIVE,)
+
+
+def _list(fields: Mapping[str, Any], name: str, kind: type) -> list[Any]:
+    value = fields.get(name.lower())
+    if value is None:
+        return []
+    if not isinstance(value, list) or not all(isinstance(each, kind) for each in value):
+        items = "objects" if kind is dict else "strings"
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a list of {items}"
+        )
+    return value
+
+
+def _ttl_s(ttl: str) -> int:
+    """Parses a TTL, rounded up to whole seconds. Returns 0 if there is none."""
+    try:
+        seconds = parse_duration(ttl) if ttl else 0
+    except BadValueError as error:
+        raise _server_error(f"Session TTL '{ttl:.100}' invalid: {error}") from None
+    if seconds and not limits.SESSION_TTL_MIN_S <= seconds <= limits.SESSION_TTL_MAX_S:
+        raise _server_error(
+            f"Invalid Session TTL '{round(seconds * 1e9)}', must be between [10s=24h0m0s]"
+        )
+    return -int(-seconds // 1)
+
+
+def _lock_delay_ns(value: Any) -> int:
+    """Parses a lock delay given as a string such as `"15s"` or as a number."""
+    if value is None:
+        return Session("").lock_delay_ns
+    if isinstance(value, str):
+        try:
+            return max(0, round(parse_duration(value) * 1e9))
+        except BadValueError as error:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
+    if type(value) not in (int, float) or not -_NS_MAX < value < _NS_MAX:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay must be a duration"
+        )
+    return max(0, int(value * 1e9 if value < _SECONDS_BELOW else value))
+
+
+def _server_error(text: str) -> ApiError:
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

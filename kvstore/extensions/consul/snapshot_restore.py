@@ -1,0 +1,236 @@
+"""Replaces Consul's data with the records of a snapshot.
+
+`plan` compares the snapshot with the store and raises if it cannot be restored. `apply` writes the
+differences in many small log entries, so a restore is not atomic, but repeating it completes it.
+Sessions, their locks and registrations from other APIs are never changed, even if they appear while
+the restore runs: every write is conditional on that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.check_states import (
+    EXPIRED,
+    after_check_update,
+    definitions_of,
+    heartbeat_check,
+)
+from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
+from kvstore.extensions.consul.model.prepared_queries import stored_query
+from kvstore.extensions.consul.model.services import node_of
+from kvstore.extensions.consul.node_keys import NodeKeys
+from kvstore.extensions.consul.replacement import remove_entry, replace_entry, stored_value
+from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
+from kvstore.extensions.consul.snapshot_state import (
+    PREFIXES,
+    StateReader,
+    instance_in,
+    is_consul_registration,
+    node_in,
+)
+from kvstore.extensions.consul.storage import unchanged_since, write
+from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.instances import Instance, Reason
+from kvstore.model.names import ValidationError, instance_key
+from kvstore.pb.rpc_pb2 import Compare, TxnRequest
+from kvstore.registry.errors import NO_CHECKERS
+from kvstore.registry.lifecycle import deregistered
+from kvstore.registry.write_path import ConflictError
+
+__all__ = ("Records", "Restore")
+
+Records = dict[tuple[bytes, bytes], Record]
+"""Records by kind and name."""
+
+_RESTORED: Final = Reason("registered", "restored from a Consul snapshot")
+_REMOVED: Final = deregistered("not in the restored Consul snapshot")
+_OVERHEAD_BYTES: Final = 256
+"""Upper estimate of the bytes that a change needs in addition to its keys and value."""
+_KEY_COPIES: Final = 5
+"""How often a name can occur in a transaction: in conditions, the value's key and its note's."""
+
+
+class _Change(NamedTuple):
+    record: Record
+    delete: bool = False
+
+
+class Restore:
+    """One restore. Call `plan`, then `apply`."""
+
+    def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
+        self._node = context.node
+        self._catalog = context.registry.catalog
+        self._writes = context.registry.writes
+        self._node_keys = node_keys
+        self._prefixes = {**PREFIXES, KEY: context.consul_kv_prefix.encode()}
+        self._revision = 0
+        self._changes: dict[bytes, list[_Change]] = {KEY: [], QUERY: [], NODE: [], SERVICE: []}
+        self.skipped = 0
+        """The number of differing records that a session, a lease or another API holds."""
+
+    # ---- planning ------------------------------------------------------------------------
+
+    async def plan(self, saved: Records) -> None:
+        """Determines the changes, consuming `saved`. Raises `ValidationError` or `EtcdError`."""
+        await self._catalog.catch_up()
+        await self._node_keys.wait_ready()
+        self._revision = self._node.revision
+        query_names = {
+            _query_name(each) async for each in time_sliced(saved.values()) if each.kind == QUERY
+        } - {""}
+        obsolete: list[Record] = []
+        reader = StateReader(self._node, self._prefixes[KEY], self._revision)
+        async for current, ephemeral, locked in reader.records():
+            identity = (current.kind, current.name)
+            wanted = saved.get(identity)
+            if wanted is not None and _is_same(current, wanted):
+                del saved[identity]
+            elif current.kind == KEY and (ephemeral or locked):
+                self.skipped += saved.pop(identity, None) is not None
+            elif wanted is None and (not ephemeral or _query_name(current) in query_names):
+                obsolete.append(current._replace(value=b"") if current.kind == KEY else current)
+        cost = 0
+        async for record in time_sliced(saved.values()):
+            self._check_writable(record)
+            cost += self._size(record)
+            self._changes[record.kind].append(_Change(record))
+        if cost and self._node.machine.over_quota(cost):
+            raise ValidationError(
+                f"the snapshot needs about {cost} bytes, which exceeds the free storage quota; "
+                "compact the store or raise --quota-backend-bytes"
+            )
+        # Deleting last means that an interrupted restore has removed as little as possible.
+        async for record in time_sliced(obsolete):
+            self._changes[record.kind].append(_Change(record, delete=True))
+
+    def _check_writable(self, record: Record) -> None:
+        if self._size(record) > self._node.config.max_request_bytes:
+            raise ValidationError(
+                f"the snapshot's {record.kind.decode()} {key_text(record.name[:200])!r} needs a "
+                f"request of {self._size(record)} bytes; raise --max-request-bytes"
+            )
+        if record.kind == SERVICE:
+            instance = self._restored(instance_in(record))
+            stored_value(instance)
+            if instance.checks and not self._catalog.checkers:
+                raise NO_CHECKERS
+
+    def _size(self, record: Record) -> int:
+        key_bytes = len(self._prefixes[record.kind]) + len(record.name)
+        return _KEY_COPIES * key_bytes + len(record.value) + _OVERHEAD_BYTES
+
+    # ---- applying ------------------------------------------------------------------------
+
+    async def apply(self) -> None:
+        """Writes the planned changes. Raises `EtcdError`."""
+        for kind, changes in self._changes.items():
+            for batch in self._batches(changes):
+                if kind == SERVICE:
+                    await self._write_services(batch)
+                    continue
+                if kind == NODE:
+                    await self._restart_node_ttls(batch)
+                if not await self._write(batch):
+                    # A key was locked after planning. Find it, and write the others.
+                    for change in batch:
+                        self.skipped += not await self._write((change,))
+
+    def _batches(self, changes: Sequence[_Change]) -> Iterator[list[_Change]]:
+        max_bytes = min(limits.RESTORE_BATCH_BYTES, self._node.config.max_request_bytes)
+        batch: list[_Change] = []
+        size = 0
+        for change in changes:
+            size += self._size(change.record)
+            if batch and (size > max_bytes or len(batch) == limits.RESTORE_BATCH_RECORDS):
+                yield batch
+                batch, size = [], self._size(change.record)
+            batch.append(change)
+        if batch:
+            yield batch
+
+    async def _write(self, changes: Sequence[_Change]) -> bool:
+        """Writes keys, queries or nodes. Returns False if a key is now locked or has a lease."""
+        request = TxnRequest()
+        for record, delete in changes:
+            key = self._prefixes[record.kind] + record.name
+            request.success.append(delete_op(key) if delete else put_op(key, record.value))
+            if record.kind == KEY:
+                request.compare.append(unchanged_since(self._revision, LOCKS + record.name, b""))
+                request.compare.append(Compare(key=key, target=Compare.LEASE, lease=0))
+                note = note_of(ConsulEntry(record.name, b"", record.flags, record.lock_index))
+                key = NOTES + record.name
+                request.success.append(put_op(key, note) if note and not delete else delete_op(key))
+        return bool(await write(self._node, request))
+
+    async def _restart_node_ttls(self, changes: Sequence[_Change]) -> None:
+        for node in (node_in(each.record) for each in changes if not each.delete):
+            for check in (each.definition for each in node.checks if each.definition.ttl_s):
+                await self._node_keys.report(node.name, check.id, check.ttl_s)
+
+    async def _write_services(self, changes: Sequence[_Change]) -> None:
+        results = await asyncio.gather(*map(self._write_service, changes), return_exceptions=True)
+        for result in results:
+            if result is not None:
+                raise result
+
+    async def _write_service(self, change: _Change) -> None:
+        saved = instance_in(change.record)
+
+        async def attempt() -> None:
+            entry = self._catalog.entry(saved.name)
+            if entry is not None and not is_consul_registration(entry.instance):
+                self.skipped += not change.delete
+                return
+            if not change.delete:
+                await self._restart_service_ttls(saved)
+                written = await replace_entry(self._node, entry, self._restored(saved))
+            elif entry is not None:
+                written = await remove_entry(self._node, entry, _REMOVED)
+            else:
+                return
+            await self._catalog.catch_up()
+            if not written:
+                raise ConflictError
+
+        await self._writes.run((instance_key(saved.name),), attempt)
+
+    async def _restart_service_ttls(self, instance: Instance) -> None:
+        """Restarts the TTL checks that have a lease of their own."""
+        definitions = definitions_of(instance)
+        heartbeat = heartbeat_check(instance, definitions)
+        for each in definitions:
+            if each.ttl_s and each.id != heartbeat:
+                await self._node_keys.report(node_of(instance), each.id, each.ttl_s)
+
+    def _restored(self, saved: Instance) -> Instance:
+        """Returns the instance to store, with a new lease."""
+        now_ms = self._node.wall_ms()
+        heartbeat = heartbeat_check(saved, definitions_of(saved))
+        if saved.silent and heartbeat:
+            # The new lease must not make an expired check pass.
+            saved = after_check_update(saved, heartbeat, "critical", EXPIRED, now_ms)
+        lease = self._node.new_lease_id() if saved.ttl_s else 0
+        return saved.changed(_RESTORED, now_ms, lease=lease, stale=False)
+
+
+def _is_same(current: Record, saved: Record) -> bool:
+    """Compares two records, ignoring the fields of a service that a restore assigns."""
+    if current == saved or current.kind != SERVICE:
+        return current == saved
+    one, other = (
+        instance_in(each).changed(_RESTORED, 0, lease=0, registered_ms=0)
+        for each in (current, saved)
+    )
+    return one == other
+
+
+def _query_name(record: Record) -> str:
+    query = stored_query(record.value)
+    return query["Name"] if query is not None else ""

@@ -1,0 +1,156 @@
+"""Multi-key reads, transactions and leases, performed on behalf of the client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from kvstore.errors import LEASE_NOT_FOUND, EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.frontends.grpc.validation import check_quota, put_cost
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    TxnRequest,
+    TxnResponse,
+    WatchResponse,
+)
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.errors import not_written
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.results import ReadResult
+from kvstore.store.node.users import UserPermissions
+
+__all__ = (
+    "Leases",
+    "Ranges",
+    "read_ranges",
+    "readable",
+    "responses",
+    "submit",
+    "unchanged_since",
+    "write",
+)
+
+# ---- keys ----------------------------------------------------------------------------------------
+
+
+Ranges = Sequence[tuple[bytes, bytes]]
+"""Pairs of key and range end, as in etcd requests."""
+
+
+async def read_ranges(
+    node: Node, requests: Sequence[RangeRequest], *, stale: bool = False
+) -> tuple[int, list[RangeResponse]]:
+    """Returns the revision and a response for each request, without checking permissions. With
+    `stale`, reads this member's local state."""
+    request = TxnRequest(success=[RequestOp(request_range=each) for each in requests])
+    result: ReadResult = await awaited(lambda done: node.read_txn(request, stale, done))
+    found = TxnResponse.FromString(result.body).responses
+    return result.revision, [each.response_range for each in found]
+
+
+def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
+    """Returns a condition that holds if no key in the range was written after `revision`."""
+    target, result = Compare.MOD, Compare.LESS
+    return Compare(
+        key=start, range_end=end, target=target, result=result, mod_revision=revision + 1
+    )
+
+
+def readable(permissions: UserPermissions | None, kvs: Sequence[Any]) -> Sequence[Any]:
+    """Filters key-value pairs by read permission. None means unrestricted."""
+    if permissions is None:
+        return kvs
+    return [kv for kv in kvs if permissions.readable.covers(kv.key, b"")]
+
+
+def responses(stream: Any) -> Iterator[WatchResponse]:
+    """Yields the pending responses of a `Node.watches` stream."""
+    while stream.pending:
+        for message in stream.take(limits.WATCH_BATCH_MESSAGES, limits.WATCH_BATCH_BYTES):
+            yield WatchResponse.FromString(message)
+
+
+async def write(node: Node, request: TxnRequest) -> int:
+    """Commits a transaction. Returns its revision, or 0 if a condition failed.
+
+    The client needs permission for every operation. The caller must limit the number of operations,
+    because the etcd API's limit is not applied here.
+    """
+    puts = [each.request_put for each in request.success if each.HasField("request_put")]
+    check_quota(node, sum(map(put_cost, puts)))
+    payload = request.SerializeToString()
+    if len(payload) > node.config.max_request_bytes:
+        raise BodyTooLargeError(len(payload), node.config.max_request_bytes)
+    try:
+        result = await node.submit(CommandKind.TXN, payload, PRINCIPAL.get())
+    except EtcdError as error:
+        if error == LEASE_NOT_FOUND:  # the session expired in the meantime
+            return 0
+        raise
+    return result.revision if TxnResponse.FromString(result.body).succeeded else 0
+
+
+async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, bytes]:
+    """Submits a command as the client and returns the revision and response. Raises client-facing
+    errors."""
+    try:
+        result = await node.submit(kind, request.SerializeToString(), PRINCIPAL.get())
+    except EtcdError as error:
+        raise not_written(error) from None
+    return result.revision, result.body
+
+
+# ---- leases --------------------------------------------------------------------------------------
+
+
+class Leases:
+    """Grants, renews and revokes leases on one member."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @asynccontextmanager
+    async def granted(self, ttl_s: int) -> AsyncIterator[int]:
+        """Grants a lease for the writes in the block, and revokes it if the block fails. Until
+        then the client cannot renew it, so it is kept alive."""
+        lease = self._node.new_lease_id()
+        try:
+            with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+                request = LeaseGrantRequest(ID=lease, TTL=ttl_s)
+                await submit(self._node, CommandKind.LEASE_GRANT, request)
+                yield lease
+        except BaseException:  # includes cancellation when the client disconnects
+            with suppress(EtcdError):
+                await self.revoke(lease)
+            raise
+
+    async def revoke(self, lease: int) -> None:
+        """Revokes a lease and deletes its keys. Idempotent."""
+        try:
+            await submit(self._node, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
+        except EtcdError as error:
+            if error != LEASE_NOT_FOUND:
+                raise
+
+    async def renew(self, lease: int, key: bytes = b"") -> bool:
+        """Renews a lease. Returns False if it has expired.
+
+        The client needs write permission for every key attached to the lease. If `key` is the only
+        one, the check needs no round trip to other members.
+        """
+        users = self._node.users
+        permitted = users.state.enabled
+        if key:
+            permit_key(self._node, key)
+        elif permitted:
+            await users.permit_leases(PRINCIPAL.get(), (lease,), writing=True)
+        return bool(await awaited(lambda done: self._node.lease_keep_alive(lease, done, permitted)))

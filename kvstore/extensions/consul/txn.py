@@ -1,0 +1,258 @@
+"""Handler for `/v1/txn`: atomic operations on keys, nodes, services and checks."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvstore.base.audit_notes import note_change, note_retry
+from kvstore.errors import EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
+from kvstore.extensions.consul.catalog_operations import READING as GET
+from kvstore.extensions.consul.catalog_operations import (
+    ObjectOperation,
+    PendingCatalog,
+    ResultBuilder,
+)
+from kvstore.extensions.consul.kv_operations import READING, KvOperation, PreconditionError
+from kvstore.extensions.consul.kv_store import DeniedError, KeyStore
+from kvstore.extensions.consul.request import ConsulRequest
+from kvstore.extensions.consul.response import ConsulResult, bytes_of, to_api_error
+from kvstore.extensions.consul.view import ConsulView
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.names import instance_key, node_key
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog import CatalogEntry
+
+__all__ = ("CatalogOperations", "TxnEndpoint", "read_operations")
+
+_FAILED: Final = "Failed to parse body"
+_OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
+
+
+class TxnEndpoint:
+    """The `/v1/txn` endpoint."""
+
+    def __init__(self, context: ServerContext, store: KeyStore, view: ConsulView) -> None:
+        self._context = context
+        self._store = store
+        self._view = view
+        self.routes = {("PUT", "txn"): self.run}
+
+    async def run(self, req: ConsulRequest, *, may_retry: bool = True) -> ConsulResult:
+        """Runs the operations. If any fails, responds with 409 and all errors.
+
+        That includes denials, so one by an outdated authentication state is retried here.
+        """
+        users = self._context.node.users
+        auth = users.state
+        operations = read_operations(await req.json(_FAILED))
+        if not operations:
+            return ConsulResult({"Results": [], "Errors": None})
+        keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
+        others = [
+            (at, each) for at, each in enumerate(operations) if isinstance(each, ObjectOperation)
+        ]
+        for _, each in others:
+            note_change(
+                action=each.verb,
+                node=each.node,
+                object=each.kind.lower(),
+                object_id=each.id,
+                address=each.fields.get("Address"),
+                port=each.fields.get("Port"),
+                check_status=each.fields.get("Status"),
+            )
+        catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
+        revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
+        failed = [(keys[position][0], reason) for position, reason in outcome.errors]
+        found = [
+            (keys[position][0], {"KV": entry.to_json(with_value=value)})
+            for position, entry, value in outcome.results
+        ]
+        if catalog_ops is not None:
+            failed += catalog_ops.errors
+            if not failed:
+                found += [
+                    (position, build_result(revision))
+                    for position, build_result in catalog_ops.results
+                ]
+                await catalog_ops.finish()
+        denied = any(isinstance(reason, DeniedError) for _, reason in failed)
+        if denied and may_retry and await users.is_outdated(auth):
+            note_retry()
+            return await self.run(req, may_retry=False)
+        if failed:
+            errors = [
+                {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)
+            ]
+            return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
+        results = [fields for _, fields in sorted(found, key=_position)]
+        fields: dict[str, Any] = {"Results": results, "Errors": None}
+        if all(each.verb in READING for each in operations):
+            fields |= {"Index": revision, "LastContact": 0, "KnownLeader": True}
+        return ConsulResult(fields)
+
+
+def _position(each: tuple[int, Any]) -> int:
+    return each[0]
+
+
+def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
+    """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
+    if not isinstance(body, list):
+        raise _parse_error("expected a list of operations")
+    if len(body) > limits.TXN_OPERATIONS_MAX:
+        raise ApiError(
+            HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+            f"Transaction contains too many operations ({len(body)} > {limits.TXN_OPERATIONS_MAX})",
+        )
+    operations: list[KvOperation | ObjectOperation] = []
+    for each in body:
+        kinds = {
+            kind.lower(): fields for kind, fields in _object(each).items() if fields is not None
+        }
+        if "kv" in kinds:
+            operations.append(_operation(_object(kinds["kv"])))
+        for kind, schema in _OBJECTS.items():
+            if kind.lower() in kinds:
+                fields = read(schema, kinds[kind.lower()])
+                target = fields.get(kind, {})
+                node = fields.get("Node", "") if kind == "Service" else target.get("Node", "")
+                operations.append(ObjectOperation(kind, fields.get("Verb", ""), node, target))
+    return operations
+
+
+def _operation(raw: Mapping[str, Any]) -> KvOperation:
+    fields = {name.lower(): value for name, value in raw.items()}
+    try:
+        value = base64.b64decode(_field(str, fields, "Value"), validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise _parse_error(f"Value is not valid base64: {error}") from None
+    key = _field(str, fields, "Key")
+    if len(value) > limits.VALUE_BYTES_MAX:
+        raise ApiError(
+            HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+            f"Value for key {json.dumps(key[:200])} is too large "
+            f"({len(value)} > {limits.VALUE_BYTES_MAX} bytes)",
+        )
+    return KvOperation(
+        _field(str, fields, "Verb"),
+        bytes_of(key),
+        value,
+        _field(int, fields, "Flags"),
+        _field(int, fields, "Index"),
+        _field(str, fields, "Session"),
+    )
+
+
+def _field(kind: type[Any], fields: Mapping[str, Any], name: str) -> Any:
+    """Returns a field, or its type's zero value if it is omitted."""
+    value = fields.get(name.lower())
+    if value is None:
+        return kind()
+    if type(value) is not kind or (type(value) is int and not 0 <= value < 1 << 64):
+        raise _parse_error(f"invalid {name}: {value!r:.100}")
+    return value
+
+
+def _object(value: Any) -> Mapping[str, Any]:
+    if not isinstance(value, dict):
+        raise _parse_error("each operation must be an object")
+    return value
+
+
+def _parse_error(reason: str) -> ApiError:
+    return ApiError(HTTPStatus.BAD_REQUEST, f"{_FAILED}: {reason}")
+
+
+class CatalogOperations:
+    """A transaction's node, service and check operations. Implements `ExtraOperations` for
+    `KeyStore.change`."""
+
+    def __init__(
+        self,
+        context: ServerContext,
+        view: ConsulView,
+        operations: Sequence[tuple[int, ObjectOperation]],
+    ) -> None:
+        """`operations` pairs each operation with its index in the transaction."""
+        self._member = context.node
+        self._catalog = context.registry.catalog
+        self._datacenter = context.datacenter
+        self._view = view
+        self._operations = operations
+        self._nodes = list({each.node: None for _, each in operations})
+        self._removed_ttl_checks: list[tuple[str, str]] = []
+        self.errors: list[tuple[int, PreconditionError]] = []
+        self.results: list[tuple[int, ResultBuilder]] = []
+        """Result builders, paired with the indexes of their operations."""
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether all the operations are reads."""
+        return all(each.verb == GET for _, each in self._operations)
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The keys of the nodes and services that the operations name."""
+        entries: list[CatalogEntry | None] = []
+        for _, each in self._operations:
+            service_id = each.id if each.kind == "Service" else each.fields.get("ServiceID", "")
+            entries += (
+                self._view.find(each.node, service_id),
+                self._view.find_by_check(each.node, each.id),
+            )
+        return [*map(node_key, self._nodes), *(instance_key(each.name) for each in entries if each)]
+
+    async def evaluate(self, *, linearizable: bool) -> TxnRequest:
+        """Evaluates the operations and returns their conditions and writes."""
+        if linearizable:
+            await self._catalog.catch_up()
+        await self._view.settle()
+        entries = []
+        for node in self._nodes:
+            async for entry in time_sliced(self._view.on_node(node)):
+                entries.append(entry)  # noqa: PERF401 - the loop yields to other tasks
+        stored_nodes = {name: self._view.keys.nodes.get(name) for name in self._nodes}
+        now_ms = self._member.wall_ms()
+        pending = PendingCatalog(stored_nodes, entries, self._datacenter, now_ms, self._permit)
+        self.errors, self.results = [], []
+        for position, operation in self._operations:
+            try:
+                build_result = pending.run(operation)
+            except PreconditionError as error:
+                self.errors.append((position, error))
+            else:
+                if build_result is not None:
+                    self.results.append((position, build_result))
+        if self.errors:
+            return TxnRequest()
+        self._removed_ttl_checks = pending.removed_ttl_checks()
+        return pending.request()
+
+    def _permit(self, key: bytes, writing: bool) -> None:
+        users = self._member.users
+        try:
+            if writing:
+                users.permit_writing(PRINCIPAL.get(), key)
+            else:
+                users.permit_range(PRINCIPAL.get(), key, b"")
+        except EtcdError as error:
+            raise DeniedError(to_api_error(error).text) from None
+
+    async def finish(self) -> None:
+        """Refreshes the nodes after the commit, so that the next request sees the changes, and
+        revokes the leases of removed checks."""
+        if not self.only_reads:
+            await self._view.keys.refresh()
+            for node, check_id in self._removed_ttl_checks:
+                await self._view.keys.revoke_check(node, check_id)

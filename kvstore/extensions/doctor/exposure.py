@@ -1,0 +1,121 @@
+"""Checks of certificates and of ports without authentication."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
+from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
+
+__all__ = ("certificates", "ports")
+
+_WARNING_DAYS: Final = 30
+_CRITICAL_DAYS: Final = 7
+_API_FLAGS: Final = (
+    "listen-client-urls",
+    "listen-client-http-urls",
+    "listen-consul",
+    "listen-eureka",
+    "listen-zookeeper",
+)
+
+
+def certificates(cluster: ClusterObservation) -> Findings:
+    """Reports certificates that expire soon or cannot be reloaded."""
+    for member in cluster.responding:
+        expiry = member.metrics.by("kvstore_certificate_expiry_timestamp_seconds", "side")
+        if not expiry and member.certificate_expiry is not None:
+            expiry = {"client": member.certificate_expiry}
+        for side, urls in (("client", member.client_urls), ("peer", member.peer_urls)):
+            if side not in expiry and any(map(_is_tls, urls)):
+                yield not_checked(member, f"the {side} certificate", "metrics")
+        for side, expires_at in expiry.items():
+            days = (expires_at - cluster.time) / 86_400
+            if days < _WARNING_DAYS:
+                when = f"expires in {days:.1f} days" if days > 0 else "has expired"
+                yield Finding(
+                    "critical" if days < _CRITICAL_DAYS else "warning",
+                    member.name,
+                    f"a certificate of the {side} port {when}",
+                    "Replace the certificate or its CA. Members reload the files automatically.",
+                )
+        for side, broken in member.metrics.by("kvstore_certificate_files_broken", "side").items():
+            if broken:
+                message = f"the {side} certificate files are unusable, so a restart would fail"
+                yield Finding("critical", member.name, message, "Repair the files; see its log.")
+
+
+def ports(cluster: ClusterObservation) -> Findings:
+    """Reports ports that other hosts can use without authentication. Connects to none of them."""
+    for member in cluster.responding:
+        if member.flags is None:
+            yield not_checked(member, "the listen addresses", "diagnostics")
+            yield from _advertised(member)
+        else:
+            yield from _listening(member, member.flags)
+
+
+def _advertised(member: MemberObservation) -> Findings:
+    if member.auth_enabled is False:
+        yield from _open_api(member, [url for url in member.client_urls if not _is_tls(url)])
+    yield from _open_peers(member, [url for url in member.peer_urls if not _is_tls(url)])
+
+
+def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
+    def urls(*names: str) -> list[str]:
+        return [url for name in names for url in flags.get(name, "").split(",") if url]
+
+    def without_certificates(prefix: str, listed: list[str]) -> list[str]:
+        # As in etcd, a trusted CA alone makes a TLS port require certificates.
+        required = flags.get(f"{prefix}client-cert-auth") == "true" or (
+            f"{prefix}trusted-ca-file" in flags
+        )
+        return [url for url in listed if not (required and _is_tls(url))]
+
+    if not member.auth_enabled:
+        yield from _open_api(member, without_certificates("", urls(*_API_FLAGS)))
+    elif plaintext := _exposed(url for url in urls(*_API_FLAGS) if not _is_tls(url)):
+        message = f"passwords and tokens are sent without TLS to {plaintext}"
+        yield Finding("warning", member.name, message, "Use https URLs, with --cert-file.")
+    zookeeper = _exposed(without_certificates("", urls("listen-zookeeper")))
+    if zookeeper and member.auth_enabled and "zookeeper-user" in flags:
+        message = f"any ZooKeeper client at {zookeeper} has the permissions of --zookeeper-user"
+        remedy = "Give the clients passwords or certificates, and remove --zookeeper-user."
+        yield Finding("warning", member.name, message, remedy)
+    yield from _open_peers(member, without_certificates("peer-", urls("listen-peer-urls")))
+    is_restricted = member.auth_enabled and "dns-user" in flags
+    if not is_restricted and (dns := _exposed(urls("listen-dns"))):
+        yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
+
+
+def _open_api(member: MemberObservation, urls: list[str]) -> Findings:
+    if exposed := _exposed(urls):
+        message = f"any client can read and write all data at {exposed}"
+        remedy = "Run `kvstore auth enable`, or require certificates with --client-cert-auth."
+        yield Finding("warning", member.name, message, remedy)
+
+
+def _open_peers(member: MemberObservation, urls: list[str]) -> Findings:
+    if exposed := _exposed(urls):
+        message = f"the peer port {exposed} gives full access without a certificate"
+        remedy = "Use https peer URLs with --peer-client-cert-auth and --peer-trusted-ca-file."
+        yield Finding("warning", member.name, message, remedy)
+
+
+def _is_tls(url: str) -> bool:
+    return url.startswith(("https:", "unixs:"))
+
+
+def _exposed(urls: Iterable[str]) -> str:
+    """Lists the URLs that other hosts may be able to reach."""
+    return ", ".join(url for url in urls if not _is_local(url))
+
+
+def _is_local(url: str) -> bool:
+    host = url.rpartition("://")[2].rpartition(":")[0].strip("[]")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost" or url.startswith("unix")

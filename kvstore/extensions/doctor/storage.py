@@ -1,0 +1,201 @@
+"""Checks of disks, quota, fragmentation, compaction and backups."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.cli.go_format import size
+from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
+from kvstore.extensions.doctor.latency import latency
+from kvstore.extensions.doctor.observations import ClusterObservation
+
+__all__ = ("backups", "compaction", "disks", "fragmentation", "quota")
+
+_SLOW_FSYNC_S: Final = 0.016
+"""The first histogram bound above the recommended 10 ms."""
+_SLOW_FSYNCS_MIN: Final = 3
+_LOW_DISK_BYTES: Final = 1024**3
+_FULL_DISK_BYTES: Final = 256 * 1024**2
+"""Below this, a member is fenced, or rejects new data if the quorum needs it."""
+_QUOTA_WARNING: Final = 0.8
+_QUOTA_CRITICAL: Final = 0.95
+_FRAGMENTED_BYTES: Final = 100 * 1000**2
+_UNCOMPACTED_REVISIONS: Final = 10_000
+_RETAINED_REVISIONS: Final = 1_000_000
+_RECLAIM: Final = "Run `kvstore compaction` and `kvstore defrag`, or raise --quota-backend-bytes."
+_ALARM_REMEDIES: Final = {
+    "NOSPACE": f"{_RECLAIM} Then run `kvstore alarm disarm`.",
+    "CORRUPT": "Find the corrupt member with `kvstore endpoint hashkv --cluster`, and replace it.",
+}
+
+
+def disks(cluster: ClusterObservation) -> Findings:
+    """Reports slow, stalled and full disks."""
+    for member in cluster.responding:
+        name, metrics = member.name, member.metrics
+        free = metrics.value("kvstore_disk_free_bytes")
+        if metrics.value("kvstore_disk_stalled"):
+            yield Finding("critical", name, "the disk is stalled", "Repair or replace the disk.")
+        elif metrics.value("kvstore_member_fenced") or (
+            free is not None and free < _FULL_DISK_BYTES
+        ):
+            remedy = "Free disk space. The member resumes by itself."
+            yield Finding("critical", name, "the disk is full, so it rejects requests", remedy)
+        elif free is not None and free < _LOW_DISK_BYTES:
+            message = f"only {size(int(free))} of disk space is free"
+            yield Finding("warning", name, message, "Free disk space, or enlarge the volume.")
+        times = latency(member, "etcd_disk_wal_fsync_duration_seconds")
+        if times is None:
+            yield not_checked(member, "the fsync times", "metrics")
+        elif (slow_s := times.exceeded_by(0.01, _SLOW_FSYNCS_MIN)) >= _SLOW_FSYNC_S:
+            message = f"over 1% of fsyncs take more than {slow_s * 1000:.0f} ms ({times.period})"
+            yield Finding("warning", name, message, "Put --data-dir or --wal-dir on its own SSD.")
+
+
+def quota(cluster: ClusterObservation) -> Findings:
+    """Reports alarms, and databases that are close to their quota."""
+    known = [each.alarms for each in cluster.responding if each.alarms is not None]
+    if not known:
+        yield Finding("unknown", "", "cannot read the alarms, which needs a quorum and a login")
+    for alarm in sorted({alarm for alarms in known for alarm in alarms}):
+        message = f"the {alarm} alarm is active, so writes are rejected"
+        yield Finding("critical", "", message, _ALARM_REMEDIES.get(alarm, ""))
+    for member in cluster.responding:
+        if member.db_bytes is None or member.quota_bytes is None:
+            yield not_checked(member, "the quota", "metrics")
+        elif (share := member.db_bytes / member.quota_bytes) >= _QUOTA_WARNING:
+            severity: Severity = "critical" if share >= _QUOTA_CRITICAL else "warning"
+            message = f"the database uses {share:.0%} of its quota of {size(member.quota_bytes)}"
+            yield Finding(severity, member.name, message, _RECLAIM)
+
+
+def fragmentation(cluster: ClusterObservation) -> Findings:
+    """Reports databases that are mostly free space, if that space is worth reclaiming."""
+    for member in cluster.responding:
+        if not member.db_bytes or not member.db_in_use_bytes:
+            yield not_checked(member, "the database size", "metrics")
+            continue
+        free = member.db_bytes - member.db_in_use_bytes
+        worthwhile = min(_FRAGMENTED_BYTES, (member.quota_bytes or 4 * _FRAGMENTED_BYTES) // 4)
+        if free > member.db_in_use_bytes and free >= worthwhile:
+            message = f"{size(free)} of the database's {size(member.db_bytes)} is free space"
+            remedy = f"Run `kvstore defrag --endpoints {member.endpoint}`, one member at a time."
+            yield Finding("warning", member.name, message, remedy)
+
+
+def compaction(cluster: ClusterObservation) -> Findings:
+    """Reports a history that grows without limit."""
+    remedy = "Start every member with --auto-compaction-retention=1h."
+    enabled = {
+        each.name: bool(each.flags.get("auto-compaction-retention", "0").strip("0.hms"))
+        for each in cluster.responding
+        if each.flags is not None
+    }
+    if any(enabled.values()):
+        for name in (name for name, on in enabled.items() if not on):
+            message = "has no automatic compaction, so compaction stops while it is the leader"
+            yield Finding("warning", name, message, remedy)
+        return
+    states = [
+        (each.revision, int(compacted))
+        for each in cluster.responding
+        if each.revision is not None
+        and (compacted := each.metrics.value("etcd_debugging_mvcc_compact_revision")) is not None
+    ]
+    if not states:
+        yield not_checked(cluster.responding[0], "the compacted revision", "metrics")
+        return
+    revision, compacted = max(states)
+    if compacted <= 0 and revision > _UNCOMPACTED_REVISIONS:
+        yield Finding("warning", "", f"none of {revision:,} revisions has been compacted", remedy)
+    elif revision - compacted > _RETAINED_REVISIONS:
+        message = (
+            f"{revision - int(compacted):,} revisions have accumulated since the last compaction"
+        )
+        yield Finding("warning", "", message, remedy)
+    elif enabled:
+        yield Finding(
+            "info", "", f"the history is small ({revision - max(compacted, 0):,} revisions)"
+        )
+
+
+def backups(cluster: ClusterObservation) -> Findings:
+    """Reports scheduled backups that are late, failing, unreadable or not configured."""
+    remedy = "Look for the cause in the members' logs, and check the destination."
+    ages = []
+    for member in cluster.responding:
+        age_s = member.metrics.value("kvstore_backup_age_seconds")
+        interval_s = member.metrics.value("kvstore_backup_interval_seconds")
+        if age_s is not None and interval_s:
+            ages.append((age_s, interval_s))
+    if not ages:
+        if all(each.has_diagnostics and each.metrics for each in cluster.responding):
+            remedy = "Set --backup-destination. If another tool takes backups, use --skip backups."
+            yield Finding("warning", "", "no scheduled backups are configured", remedy)
+        else:
+            yield Finding("unknown", "", "no member reports the age of a backup")
+        return
+    # A member that has found no backup reports its uptime, so the lowest age may not be a backup's.
+    age_s, interval_s = max(ages)
+    message = f"no backup has succeeded for {_duration(age_s)} (interval: {_duration(interval_s)})"
+    failures = sum(
+        each.metrics.value("kvstore_backup_failures_total") or 0 for each in cluster.responding
+    )
+    if age_s > 2 * interval_s:
+        yield Finding("critical" if age_s > 4 * interval_s else "warning", "", message, remedy)
+    elif {each.has_backup for each in cluster.responding} - {None} == {False}:
+        yield Finding("warning", "", "no backup has succeeded yet", remedy)
+    elif failures:
+        message = f"{failures:.0f} backup attempts have failed since the members started"
+        yield (
+            Finding("warning", "", message, remedy)
+            if age_s > interval_s
+            else Finding("info", "", message)
+        )
+    else:
+        yield Finding("info", "", f"no backup is overdue (interval: {_duration(interval_s)})")
+    yield from _latest_backup(cluster)
+
+
+def _latest_backup(cluster: ClusterObservation) -> Findings:
+    """Reports whether the members can find and read the latest backup.
+
+    If each member has its own directory, only one of them can.
+    """
+    checks = {each.name: each.backup for each in cluster.members if each.backup is not None}
+    unchecked = [
+        each
+        for each in cluster.members
+        if each.backup is None
+        and (each.metrics.value("kvstore_backup_interval_seconds") or not each.has_diagnostics)
+    ]
+    expected = max(each.backup_revision for each in cluster.members)
+    found = [(each.revision, each.name) for each in checks.values() if each.name]
+    revision, name = max(found, default=(0, ""))
+    readers = [each for each in checks.values() if each.name == name and not each.error]
+    is_readable = bool(name and readers) and revision >= expected
+    for member, check in checks.items():
+        if check.error:
+            yield Finding(
+                "warning" if is_readable or not expected else "critical",
+                member,
+                f"cannot read the latest backup: {check.error}",
+                "Check the member's backup destination, its credentials and its key file.",
+            )
+    if is_readable:
+        part = "" if any(each.complete for each in readers) else "the start of "
+        yield Finding("info", "", f"found and read {part}the latest backup, {name}")
+    elif unchecked:
+        for each in unchecked:
+            source = "backup" if "backup" in each.errors else "diagnostics"
+            yield not_checked(each, "the latest backup", source)
+    elif revision < expected and not any(each.error for each in checks.values()):
+        message = f"the latest backup (revision {expected}) is not in any member's destination"
+        remedy = "Run `kvstore snapshot save` now, and find out what removed the backup."
+        yield Finding("critical", "", message, remedy)
+
+
+def _duration(seconds: float) -> str:
+    if seconds >= 7200:
+        return f"{seconds / 3600:.0f} h"
+    return f"{seconds / 60:.0f} min" if seconds >= 120 else f"{seconds:.0f} s"

@@ -1,0 +1,138 @@
+"""Routing and common request handling for the Eureka REST API.
+
+As with Netflix and Spring servers, the API is served under /eureka and /eureka/v2, with or without
+a trailing slash. Names in paths may be percent-encoded and may contain encoded slashes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from kvstore.errors import EtcdError
+from kvstore.extensions.eureka.lists import ListCache
+from kvstore.extensions.eureka.reads import ReadEndpoints
+from kvstore.extensions.eureka.registration import WriteEndpoints
+from kvstore.extensions.eureka.registry_view import ChangeTracker
+from kvstore.extensions.eureka.request import EurekaRequest
+from kvstore.extensions.eureka.response import RawBodyError, error_response, to_api_error
+from kvstore.extensions.eureka.status_page import StatusPage
+from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.authentication import LoginCache
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
+from kvstore.model.instances import ValidationError
+from kvstore.model.times import rfc3339
+
+__all__ = ("make_app",)
+
+Handler = Callable[..., Awaitable[web.StreamResponse]]
+"""Takes the request and the path segments that match `*` in the route."""
+Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]
+
+_ANY: Final = "*"
+
+
+def make_app(context: ServerContext) -> web.Application:
+    """Creates the aiohttp application for the Eureka listeners."""
+    catalog, clock = context.registry.catalog, context.node.clock
+    tracker = ChangeTracker(catalog, clock)
+    lists = ListCache(catalog, tracker, clock)
+    router = _Router(context, lists)
+
+    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
+        initial_load = asyncio.create_task(lists.begin(), name="eureka lists")
+        yield
+        initial_load.cancel()
+        await asyncio.wait((initial_load,))
+        tracker.close()
+
+    app = web.Application(middlewares=[host_check(context.hosts)])
+    app.router.add_route("*", "/{path:.*}", router.handle)
+    app.cleanup_ctx.append(lifespan)
+    return app
+
+
+class _Router(HttpApi):
+    """Dispatches requests to handlers."""
+
+    def __init__(self, context: ServerContext, lists: ListCache) -> None:
+        self._clock = context.node.wall_ms
+        self._logins = LoginCache(context.authenticator, context.calls)
+        self._callers = context.authenticator
+        self.users = context.node.users
+        self._cross_origin = OriginPolicy(context)
+        self._page = {"GET": StatusPage(context, lists).show}
+        read = ReadEndpoints(context.registry.catalog, lists)
+        change = WriteEndpoints(context)
+        self._routes: Routes = {
+            ("apps",): {"GET": read.all_applications},
+            ("apps", "delta"): {"GET": read.delta},
+            ("apps", _ANY): {"GET": read.application, "POST": change.register},
+            ("apps", _ANY, _ANY): {
+                "GET": read.instance,
+                "PUT": change.renew,
+                "DELETE": change.cancel,
+            },
+            ("apps", _ANY, _ANY, "status"): {"PUT": change.override, "DELETE": change.release},
+            ("apps", _ANY, _ANY, "metadata"): {"PUT": change.annotate},
+            ("instances", _ANY): {"GET": read.instance_by_id},
+            ("vips", _ANY): {"GET": read.at_vip},
+            ("svips", _ANY): {"GET": partial(read.at_vip, secure=True)},
+        }
+
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+        match error:
+            case ApiError():
+                api_error = error
+            case ValidationError():
+                api_error = RawBodyError(HTTPStatus.BAD_REQUEST, str(error))
+            case BodyTooLargeError():
+                api_error = ApiError(
+                    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                    f"instance is too large (limit {error.max_bytes} bytes)",
+                )
+            case TimeoutError():
+                api_error = ApiError(
+                    HTTPStatus.SERVICE_UNAVAILABLE,
+                    "this member is starting and has not loaded the registry yet",
+                )
+            case EtcdError():
+                api_error = to_api_error(error)
+            case _:
+                return None
+        return error_response(request, api_error, rfc3339(self._clock()))
+
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        methods, names = self._find(request.raw_path.partition("?")[0])
+        if not methods:
+            raise ApiError(HTTPStatus.NOT_FOUND)
+        allowed = {"Allow": ",".join([*methods, "OPTIONS"])}
+        if request.method == "OPTIONS":
+            return web.Response(headers=allowed)
+        handler = methods.get("GET" if request.method == "HEAD" else request.method)
+        if handler is None:
+            raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
+        self._cross_origin.check(request)
+        permissions = await self._logins.authenticate(request)
+        return await handler(EurekaRequest(request, permissions, self._callers), *names)
+
+    def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
+        """Returns the path's handlers by method, and the names in the path."""
+        parts = [unquote(part) for part in path.split("/") if part]
+        if not parts:
+            return self._page, ()
+        if parts[0] != "eureka":
+            return {}, ()
+        parts = parts[2:] if parts[1:2] == ["v2"] else parts[1:]
+        if parts == ["apps", "delta"]:
+            return self._routes["apps", "delta"], ()
+        route = tuple(_ANY if position in (1, 2) else part for position, part in enumerate(parts))
+        return self._routes.get(route, {}), parts[1:3]

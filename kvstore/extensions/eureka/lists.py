@@ -1,0 +1,344 @@
+"""Builds and caches the application lists that Eureka clients fetch.
+
+A list reflects every change applied before the request. It is assembled in time slices from cached
+per-instance fragments, compressed in a thread if it is large, and stored in the shared response
+cache.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from time import perf_counter, thread_time
+from typing import Final, NamedTuple, TypeVar
+
+from kvstore.extensions.eureka import limits
+from kvstore.extensions.eureka.formats import OutputFormat
+from kvstore.extensions.eureka.model import service_of, to_eureka
+from kvstore.extensions.eureka.registry_view import (
+    EMPTY,
+    Application,
+    ChangeTracker,
+    InstanceChange,
+    ListedInstance,
+    RegistrySnapshot,
+)
+from kvstore.frontends.http.api_base import gzip_body
+from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.response_cache import CacheSection
+from kvstore.store.node.users import UserPermissions
+
+__all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
+
+Body = bytes | bytearray
+Part = tuple[str, Iterable[ListedInstance | InstanceChange]]
+"""An application's name and its entries in a list."""
+_SNAPSHOT: Final = "eureka snapshot"
+"""The cache dependency of the lists that are built from the current snapshot."""
+
+
+class ListVariant(NamedTuple):
+    """The variant of a list that a client requests."""
+
+    form: OutputFormat
+    gzip: bool
+    permissions: UserPermissions | None
+    """The client's permissions; None means unrestricted. Clients of the same user share one
+    object."""
+
+
+class ListBody(NamedTuple):
+    """A list in the client's format and encoding."""
+
+    data: Body
+    is_current: Callable[[], bool]
+    """Returns whether the same request would still get `data`."""
+
+
+class ListCache:
+    """Builds one member's lists, and caches them."""
+
+    def __init__(
+        self, catalog: Catalog, tracker: ChangeTracker, clock: Callable[[], float]
+    ) -> None:
+        self._catalog = catalog
+        self._tracker = tracker
+        self._clock = clock
+        self._throttle = Throttle()
+        self._lock = asyncio.Lock()
+        self._state = EMPTY
+        self._responses = catalog.responses
+        self._cache: CacheSection[Body] = catalog.responses.section("eureka")
+        self._oversized: dict[tuple[str, ListVariant], Body] = {}
+        """The snapshot's lists that the cache rejected. Otherwise every request would build one and
+        hold its own copy while sending it."""
+
+    async def begin(self) -> None:
+        """Takes the initial snapshot at startup, so that later changes can be served as deltas."""
+        await self._catalog.wait_ready()
+        await self.newest()
+
+    async def newest(self) -> RegistrySnapshot:
+        """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
+        time."""
+        if not self._catalog.ready:
+            async with asyncio.timeout(limits.READY_WAIT_S):
+                await self._catalog.wait_ready()
+        change_count = self._tracker.change_count
+        if self._is_as_of(change_count):
+            return self._state
+        async with self._lock:
+            return await self._newest(change_count)
+
+    def _is_as_of(self, change_count: int) -> bool:
+        return self._state.change_count >= change_count and self._clock() < self._state.expires_at
+
+    async def _newest(self, change_count: int) -> RegistrySnapshot:
+        if not self._is_as_of(change_count):
+            await self._throttle.rest()
+            with self._throttle:
+                self._state = await self._tracker.snapshot(self._throttle)
+            self._responses.invalidate(_SNAPSHOT)
+            self._oversized.clear()
+        return self._state
+
+    async def all_applications(self, variant: ListVariant) -> ListBody:
+        """Returns all applications."""
+        return await self._list("apps", variant, lambda: self._build(variant, is_delta=False))
+
+    async def delta(self, variant: ListVariant) -> ListBody:
+        """Returns the recent changes and the status counts of all instances."""
+        return await self._list("delta", variant, lambda: self._build(variant, is_delta=True))
+
+    async def at_address(self, vip: str, variant: ListVariant, *, secure: bool) -> ListBody:
+        """Returns the instances that serve a VIP address."""
+        name = f"{'svips' if secure else 'vips'}/{vip.lower()}"
+        return await self._list(name, variant, lambda: self._build_vip(vip, variant, secure=secure))
+
+    async def _list(
+        self, name: str, variant: ListVariant, build: Callable[[], Awaitable[Body]]
+    ) -> ListBody:
+        """Returns a list that may contain any application. `build` runs with the lock held."""
+        await self.newest()
+        key = name, variant
+        body = self._cache.get(key) or self._oversized.get(key)
+        if body is None:
+            async with self._lock:
+                # Another request may have built the list while this one waited for the lock.
+                body = self._cache.get(key) or self._oversized.get(key)
+                if body is None:
+                    with self._throttle:
+                        body = await self._encode(await build(), variant)
+                    self._store(key, body)
+        is_cached = self._cache.validator(key, body)
+        return ListBody(body, lambda: self._is_as_of(self._tracker.change_count) and is_cached())
+
+    def _store(self, key: tuple[str, ListVariant], body: Body) -> None:
+        if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
+            if len(self._oversized) >= limits.CACHED_LISTS_MAX:
+                del self._oversized[next(iter(self._oversized))]
+            self._oversized[key] = body
+
+    async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
+        state = self._state
+        readable = []
+        counts: Counter[str] = Counter()
+        for application in state.applications.values():
+            if may_read(variant.permissions, application.service):
+                readable.append(application)
+                counts.update(application.statuses)
+            if self._throttle.expired:
+                await self._throttle.yield_to_loop()
+        version = str(state.revision) if is_delta else "1"
+        parts = _changed(state, readable, variant.permissions) if is_delta else _all(readable)
+        envelope = variant.form.applications(version, _statuses(counts))
+        return await self._assemble(variant.form, parts, envelope)
+
+    async def application(self, name: str, variant: ListVariant) -> ListBody | None:
+        """Returns all instances of an application, or None if there are none.
+
+        The result stays cached while other services change, so it then needs no new snapshot.
+        """
+        service = ServiceName(DEFAULT_NAMESPACE, service_of(name))
+        if not self._catalog.ready:
+            await self.newest()
+        if service not in self._catalog.services or not may_read(variant.permissions, service):
+            return None
+
+        async def build() -> tuple[Body, int]:
+            body = await self._build_application(service, name, variant)
+            return body, len(body)
+
+        key = service, name.upper(), variant.form, variant.gzip
+        body = await self._cache.load(key, (service,), build)
+        return ListBody(body, self._cache.validator(key, body)) if body else None
+
+    async def _build_application(
+        self, service: ServiceName, name: str, variant: ListVariant
+    ) -> Body:
+        """Returns b"" if the service has no valid instance."""
+        state = await self.newest()
+        found = [each for each in state.applications.values() if each.service == service]
+        if not found:
+            return b""
+        # Names that differ only in characters invalid in a DNS label map to the same service.
+        display_name = found[0].name if len(found) == 1 else name.upper()
+        instances = [listed for each in found for listed in each.instances.values()]
+        async with self._lock:
+            with self._throttle:
+                envelope = variant.form.application_envelope
+                body = await self._assemble(variant.form, [(display_name, instances)], envelope)
+                return await self._encode(body, variant)
+
+    async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
+        found: list[Part] = []
+        counts: Counter[str] = Counter()
+        for each in self._state.applications.values():
+            if may_read(variant.permissions, each.service):
+                serving = await self._serving(each, vip.lower(), secure=secure)
+                if serving:
+                    found.append((each.name, serving))
+                    counts.update(listed.status for listed in serving)
+        envelope = variant.form.applications("-1", _statuses(counts))
+        return await self._assemble(variant.form, found, envelope)
+
+    async def _serving(
+        self, application: Application, vip: str, *, secure: bool
+    ) -> list[ListedInstance]:
+        found = []
+        for listed in application.instances.values():
+            if vip in _vips(listed)[secure]:
+                found.append(listed)
+            if self._throttle.expired:
+                await self._throttle.yield_to_loop()
+        return found
+
+    async def _assemble(
+        self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
+    ) -> Body:
+        """Assembles a list, yielding to the event loop periodically."""
+        body = bytearray(envelope[0])
+        separator = b""
+        for name, members in parts:
+            start, end = form.application(name)
+            body += separator + start
+            separator = b""
+            for member in members:
+                body += separator
+                body += member.text(form)
+                separator = form.separator
+                if self._throttle.expired:
+                    await self._throttle.yield_to_loop()
+            body += end
+            separator = form.separator
+        body += envelope[1]
+        # The fast path repeats only `bytes`, but copying a large list would block the event loop.
+        return bytes(body) if len(body) <= limits.CHUNK_BYTES else body
+
+    async def _encode(self, body: Body, variant: ListVariant) -> Body:
+        if not variant.gzip:
+            return body
+        if len(body) <= limits.INLINE_BYTES_MAX:
+            return gzip_body(body)
+        return await self._throttle.in_thread(lambda: gzip_body(body))
+
+
+def _statuses(counts: Counter[str]) -> str:
+    """Formats the instance counts by status (`apps__hashcode`), which clients compare with their
+    own."""
+    return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()) if count)
+
+
+def _all(applications: Iterable[Application]) -> Iterable[Part]:
+    return [(each.name, each.instances.values()) for each in applications]
+
+
+def _changed(
+    state: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
+) -> Iterable[Part]:
+    """Returns the entries of a delta. If the change log is incomplete, includes every current
+    instance."""
+    changed: dict[str, list[ListedInstance | InstanceChange]] = {}
+    if not state.is_complete:
+        for application in readable:
+            changed.setdefault(application.name, []).extend(application.instances.values())
+    for change in state.changes:
+        if (change.removed or state.is_complete) and may_read(
+            permissions, change.listed.entry.name.of
+        ):
+            changed.setdefault(change.listed.app, []).append(change)
+    return changed.items()
+
+
+def _vips(listed: ListedInstance) -> tuple[frozenset[str], frozenset[str]]:
+    """Returns an instance's VIP addresses and secure VIP addresses. Each field is a comma-separated
+    list."""
+    if listed.vips is None:
+        record = to_eureka(listed.entry.valid_instance)
+        plain, secure = (
+            frozenset(each.strip() for each in record[name].lower().split(","))
+            for name in ("vipAddress", "secureVipAddress")
+        )
+        listed.vips = plain, secure
+    return listed.vips
+
+
+# ---- throttling ----------------------------------------------------------------------------------
+
+
+T = TypeVar("T")
+
+
+class Throttle(TimeSlice):
+    """Throttles list building. Call `await rest()`, then work inside `with pace:`, regularly
+    running `if pace.due: await pace.pause()`.
+
+    Only CPU time is counted, so a busy host does not lengthen the delays.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cpu_s = 0.0
+        self._rest_until = 0.0
+
+    async def rest(self) -> None:
+        """Waits until more work is allowed."""
+        pause_s = self._rest_until - perf_counter()
+        if pause_s > 0:
+            await asyncio.sleep(pause_s)
+
+    def __enter__(self) -> None:
+        self.restart()
+        self._cpu_s = thread_time()
+
+    def __exit__(self, *_: object) -> None:
+        self._count(thread_time() - self._cpu_s)
+
+    def _count(self, cpu_s: float) -> None:
+        now = perf_counter()
+        # Idle time earns a limited amount of credit.
+        until = max(self._rest_until, now - limits.THROTTLE_MAX_S) + limits.THROTTLE_FACTOR * cpu_s
+        self._rest_until = min(until, now + limits.THROTTLE_MAX_S)
+
+    async def yield_to_loop(self) -> None:
+        """Yields to the event loop. Time used by other tasks is not counted."""
+        self.__exit__()
+        await super().yield_to_loop()
+        self.__enter__()
+
+    async def in_thread(self, work: Callable[[], T]) -> T:
+        """Runs `work` in a thread and counts its CPU time."""
+
+        def timed() -> tuple[T, float]:
+            began_s = thread_time()
+            return work(), thread_time() - began_s
+
+        self.__exit__()
+        done, cpu_s = await asyncio.to_thread(timed)
+        self._count(cpu_s)
+        self.__enter__()
+        return done

@@ -1,0 +1,290 @@
+"""Immutable snapshots of the registry, with recent changes, for Eureka clients.
+
+    catalog ─changed names─► `ChangeTracker` ─► `RegistrySnapshot` (immutable) ─► lists
+
+Clients hold the full list, apply deltas and count instances by status. If their counts differ from
+the server's, they all refetch the full list at the same time. To avoid that:
+
+1. The counts, list and changes in a response come from one snapshot, and snapshots only advance.
+2. A change stays in the delta for `WINDOW_S`, with the instance's latest state. A client that polls
+   more often misses nothing.
+3. Changes from before this member started, and those dropped on overflow, are unknown. The delta
+   then contains the full list, so only a client that holds extra instances sees a mismatch and
+   refetches.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from kvstore.extensions.eureka import limits
+from kvstore.extensions.eureka.formats import OutputFormat
+from kvstore.extensions.eureka.model import app_of, to_eureka
+from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.model.instances import Instance, eureka_status
+from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.routability import StandbyRule
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.selection import HEALTHY
+
+__all__ = (
+    "EMPTY",
+    "Application",
+    "InstanceChange",
+    "ChangeTracker",
+    "ListedInstance",
+    "RegistrySnapshot",
+)
+
+
+def _status(instance: Instance, rule: StandbyRule | None) -> str:
+    """Eureka has no weights, so only a status keeps clients away from an instance on standby."""
+    if rule is not None and instance.routable and rule.excludes(instance):
+        return "DOWN" if instance.stale else "OUT_OF_SERVICE"
+    return eureka_status(instance.status)
+
+
+class ListedInstance:
+    """An instance as it appears in lists. Its serialized form is cached."""
+
+    __slots__ = ("_serialized", "app", "entry", "status", "vips")
+
+    def __init__(
+        self, entry: CatalogEntry, instance: Instance, rule: StandbyRule | None = None
+    ) -> None:
+        self.entry = entry
+        self.app = app_of(instance)
+        self.status = _status(instance, rule)
+        self.vips: tuple[frozenset[str], frozenset[str]] | None = None
+        """The instance's VIP addresses and secure VIP addresses, computed on first use."""
+        self._serialized: dict[OutputFormat, bytes] = {}
+
+    def text(self, form: OutputFormat) -> bytes:
+        """Returns the serialized record."""
+        text = self._serialized.get(form)
+        if text is None:
+            text = self._serialized[form] = form.instance(
+                {**to_eureka(self.entry.valid_instance), "status": self.status}
+            )
+        return text
+
+
+class InstanceChange:
+    """The most recent change to an instance."""
+
+    __slots__ = ("_serialized", "at", "listed", "removed")
+
+    def __init__(self, listed: ListedInstance, at: float, *, removed: bool) -> None:
+        self.listed = listed
+        self.at = at
+        self.removed = removed
+        self._serialized: dict[OutputFormat, bytes] = {}
+
+    def text(self, form: OutputFormat) -> bytes:
+        """Returns the serialized record, marked as DELETED if the instance was removed."""
+        if not self.removed:
+            return self.listed.text(form)
+        text = self._serialized.get(form)
+        if text is None:
+            record = to_eureka(self.listed.entry.valid_instance)
+            text = self._serialized[form] = form.instance({**record, "actionType": "DELETED"})
+        return text
+
+
+class Application:
+    """The instances of a service that were registered under the same application name."""
+
+    __slots__ = ("instances", "name", "service", "statuses")
+
+    def __init__(
+        self, service: ServiceName, name: str, instances: Mapping[InstanceName, ListedInstance]
+    ) -> None:
+        self.service = service
+        self.name = name
+        self.instances = dict(instances)
+        self.statuses = Counter(listed.status for listed in self.instances.values())
+
+    def put(self, listed: ListedInstance) -> None:
+        """Adds an instance. Allowed only until the application is published in a snapshot."""
+        self.remove(listed.entry.name)
+        self.instances[listed.entry.name] = listed
+        self.statuses[listed.status] += 1
+
+    def remove(self, name: InstanceName) -> None:
+        """Removes an instance. Allowed only until the application is published in a snapshot."""
+        before = self.instances.pop(name, None)
+        if before is not None:
+            self.statuses[before.status] -= 1
+
+
+_Key = tuple[ServiceName, str]
+
+
+class RegistrySnapshot(NamedTuple):
+    """A snapshot of the registry at one revision."""
+
+    revision: int
+    applications: Mapping[_Key, Application]
+    changes: Sequence[InstanceChange]
+    """Recent changes, oldest first."""
+    is_complete: bool
+    """Whether `changes` covers the whole of the last `WINDOW_S`."""
+    expires_at: float
+    """When the snapshot must be rebuilt to expire old changes, even if nothing else changes."""
+    change_count: int
+    """The tracker's change counter when the snapshot was taken."""
+
+
+EMPTY: Final = RegistrySnapshot(
+    0, MappingProxyType({}), (), is_complete=False, expires_at=0.0, change_count=-1
+)
+
+
+class ChangeTracker:
+    """Records the names of changed instances, and processes them when a client requests a list."""
+
+    def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
+        self._catalog = catalog
+        self._clock = clock
+        self.change_count = 0
+        """Incremented on every relevant catalog change."""
+        self._needs_rebuild = True
+        self._pending: dict[InstanceName, CatalogEntry | None] = {}
+        """Instances to process, with the last entry of those that were removed. A client that fails
+        over from another member may hold an instance that this member never listed."""
+        self._listed: dict[InstanceName, ListedInstance] = {}
+        self._rules: dict[ServiceName, StandbyRule] = {}
+        """The standby rules of the services that have instances on standby."""
+        self._touched: set[ServiceName] = set()
+        """Services whose rule may have changed."""
+        self._applications: dict[_Key, Application] = {}
+        self._unpublished: set[_Key] = set()
+        """Applications not yet published in a snapshot, which may still be modified."""
+        self._changes: dict[tuple[InstanceName, str], InstanceChange] = {}
+        self._complete_since = 0.0
+        """The change log is complete from this time on."""
+        self._subscription = catalog.subscribe(self._on_catalog_change)
+
+    def close(self) -> None:
+        """Unsubscribes from the catalog."""
+        self._subscription.close()
+
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
+        if deltas is None:
+            self._needs_rebuild = True
+        else:
+            ours = [delta for delta in deltas if delta.name.namespace == DEFAULT_NAMESPACE]
+            if not ours:
+                return
+            if not self._needs_rebuild:
+                for delta in ours:
+                    self._pending[delta.name] = delta.before if delta.after is None else None
+                # Bound the backlog, because a list may never be requested.
+                self._needs_rebuild = len(self._pending) > limits.CHANGES_MAX
+        if self._needs_rebuild:
+            self._pending.clear()
+        self.change_count += 1
+
+    async def snapshot(self, time_slice: TimeSlice) -> RegistrySnapshot:
+        """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
+        resumes the work."""
+        now = self._clock()
+        while self._needs_rebuild or self._pending or self._touched:
+            if self._needs_rebuild:
+                self._needs_rebuild = False
+                self._complete_since = now
+                self._pending = dict.fromkeys([*self._listed, *self._all_names()])
+            while self._pending:
+                self._process(*self._pending.popitem(), now)
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
+            while self._touched:
+                self._update_rule(self._touched.pop())
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
+        self._prune(now)
+        self._unpublished.clear()
+        is_complete = now - self._complete_since >= limits.WINDOW_S
+        never_expires = is_complete and not self._changes
+        return RegistrySnapshot(
+            self._catalog.revision,
+            dict(self._applications),
+            list(self._changes.values()),
+            is_complete,
+            float("inf") if never_expires else now + limits.WINDOW_S / 4,
+            self.change_count,
+        )
+
+    def _update_rule(self, service: ServiceName) -> None:
+        """Recomputes a service's standby rule, and queues its instances if the rule has changed."""
+        found = self._catalog.services.get(service)
+        rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
+        if rule != self._rules.pop(service, StandbyRule()):
+            for entry in found.entries.values() if found is not None else ():
+                self._pending.setdefault(entry.name, None)
+        if any(rule):
+            self._rules[service] = rule
+
+    def _all_names(self) -> Iterable[InstanceName]:
+        for of, service in self._catalog.services.items():
+            if of.namespace == DEFAULT_NAMESPACE:
+                for entry in service.entries.values():
+                    yield entry.name
+
+    def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
+        """Updates the listed state of an instance from the catalog."""
+        entry = self._catalog.entry(name)
+        before = self._listed.get(name)
+        rule = self._rules.get(name.of)
+        if before is None or before.entry is not entry:
+            self._touched.add(name.of)
+        elif before.status == _status(before.entry.valid_instance, rule):
+            return
+        instance = entry.instance if entry is not None else None
+        after = None if entry is None or instance is None else ListedInstance(entry, instance, rule)
+        if before is not None and (after is None or after.app != before.app):
+            del self._listed[name]
+            self._application(before).remove(name)
+            self._record(InstanceChange(before, now, removed=True))
+        if after is not None:
+            self._listed[name] = after
+            self._application(after).put(after)
+            self._record(InstanceChange(after, now, removed=False))
+        elif before is None and removed is not None and removed.instance is not None:
+            self._record(
+                InstanceChange(ListedInstance(removed, removed.instance), now, removed=True)
+            )
+
+    def _application(self, listed: ListedInstance) -> Application:
+        """Returns a mutable version of the instance's application (copy on write)."""
+        key = listed.entry.name.of, listed.app
+        found = self._applications.get(key)
+        if found is None or key not in self._unpublished:
+            found = Application(*key, found.instances if found is not None else {})
+            self._applications[key] = found
+            self._unpublished.add(key)
+        return found
+
+    def _record(self, change: InstanceChange) -> None:
+        key = change.listed.entry.name, change.listed.app
+        self._changes.pop(key, None)
+        self._changes[key] = change
+
+    def _prune(self, now: float) -> None:
+        """Drops expired and excess changes, and empty applications."""
+        too_many = len(self._changes) - limits.CHANGES_MAX
+        old = []
+        for number, (key, change) in enumerate(self._changes.items()):
+            if number < too_many:
+                self._complete_since = change.at
+            elif change.at >= now - limits.WINDOW_S:
+                break
+            old.append(key)
+        for key in old:
+            del self._changes[key]
+        for application in self._unpublished:
+            if not self._applications[application].instances:
+                del self._applications[application]

@@ -1,0 +1,105 @@
+"""Builds Eureka-style responses. Clients use only the status code; error messages are for
+operators."""
+
+from __future__ import annotations
+
+import json
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import Final
+
+from aiohttp import web
+
+from kvstore.errors import AUTH_FAILED, Code, EtcdError
+from kvstore.extensions.eureka.formats import JSON, OutputFormat
+from kvstore.extensions.eureka.xmltext import text_xml
+from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
+from kvstore.frontends.http.authentication import TOKEN_ERRORS
+
+__all__ = (
+    "NO_CONTENT",
+    "RawBodyError",
+    "empty",
+    "to_api_error",
+    "respond",
+    "error_response",
+    "parse_error",
+)
+
+_AUTH_CHALLENGE: Final = MappingProxyType(
+    {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}
+)
+_PLAIN: Final = "text/plain; charset=utf-8"
+NO_CONTENT: Final = HTTPStatus.NO_CONTENT
+_STATUSES: Final = {
+    Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+    Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    Code.NOT_FOUND: HTTPStatus.NOT_FOUND,
+    Code.INTERNAL: HTTPStatus.INTERNAL_SERVER_ERROR,
+}
+
+
+class RawBodyError(ApiError):
+    """An error whose message is the entire body instead of a field in Eureka's JSON error
+    object."""
+
+    def __init__(self, status: HTTPStatus, text: str, content_type: str = _PLAIN) -> None:
+        super().__init__(status, text)
+        self.content_type = content_type
+
+
+def parse_error(form: OutputFormat, reason: str) -> ApiError:
+    """Returns the error for a request body that is not a valid instance."""
+    what = "cannot parse request body"
+    if form is JSON:
+        text = json.dumps({"error": what, "reason": reason})
+    else:
+        text = f"<error><message>{what}</message><reason>{text_xml(reason)}</reason></error>"
+    return RawBodyError(HTTPStatus.BAD_REQUEST, text, form.content_type)
+
+
+def to_api_error(error: EtcdError) -> ApiError:
+    """Translates a store error into a Eureka API error.
+
+    A 503 makes the client retry, on this member or another.
+    """
+    if error in (AUTH_FAILED, *TOKEN_ERRORS):
+        return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
+    status = _STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE)
+    headers = _AUTH_CHALLENGE if status is HTTPStatus.UNAUTHORIZED else NO_HEADERS
+    return ApiError(status, error.message, headers)
+
+
+def error_response(request: web.Request, api_error: ApiError, time: str) -> web.Response:
+    """Builds an error response."""
+    if isinstance(api_error, RawBodyError):
+        text, content_type = api_error.text, api_error.content_type
+    else:
+        content_type = JSON.content_type
+        fields = {
+            "timestamp": time,
+            "status": int(api_error.status),
+            "error": HTTPStatus(api_error.status).phrase,
+            "message": api_error.text,
+            "path": request.raw_path.partition("?")[0],
+        }
+        text = json.dumps({name: value for name, value in fields.items() if value != ""})
+    return web.Response(
+        status=api_error.status,
+        body=text.encode("utf-8", "replace"),
+        headers={**api_error.headers, "Content-Type": content_type},
+    )
+
+
+def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+    """Builds the empty response to a write."""
+    return web.Response(status=status)
+
+
+def respond(form: OutputFormat, body: bytes | bytearray, *, gzip: bool = False) -> web.Response:
+    """Builds a response with a body in the given format."""
+    headers = {"Content-Type": form.content_type, "Vary": "Accept, Accept-Encoding"}
+    if gzip:
+        headers["Content-Encoding"] = "gzip"
+    return web.Response(body=body, headers=headers)

@@ -1,0 +1,165 @@
+"""Builds Envoy's bootstrap configuration. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from kvstore.agent.config import EnvoyConfig, ServiceConfig
+from kvstore.extensions.mesh.agent.envoy import limits
+from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY
+from kvstore.extensions.mesh.issuers import ISSUERS
+
+__all__ = ("KEYS_SOCKET", "bootstrap", "node")
+
+KEYS_SOCKET: Final = "keys.sock"
+"""Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
+
+_TYPE: Final = "type.googleapis.com/"
+_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_FILTERS: Final = f"{_TYPE}envoy.extensions.filters.http."
+_CODEC: Final = {
+    "name": "codec",
+    "typed_config": {"@type": f"{_FILTERS}upstream_codec.v3.UpstreamCodec"},
+}
+_SCRIPT: Final = """
+function envoy_on_request(handle)
+  if handle:headers():get("x-forwarded-proto") then
+    handle:respond({[":status"] = "403"}, "this host name is reserved: add the port, as in NAME:80")
+  end
+end
+"""
+"""Envoy adds this header to every request that a listener receives, and to none of its own."""
+_REJECT_PROXIED: Final = {
+    "name": "internal_only",
+    "typed_config": {
+        "@type": f"{_FILTERS}lua.v3.Lua",
+        "default_source_code": {"inline_string": _SCRIPT},
+    },
+}
+_MONITORS: Final = "type.googleapis.com/envoy.extensions.resource_monitors."
+_REGEX_SIZE: Final = 32_768
+"""Maximum RE2 program size. Envoy's default rejects common regular expressions."""
+
+
+def node(config: ServiceConfig, authorities: str, **extra_metadata: Any) -> dict[str, Any]:
+    """Returns the xDS node that `kvstore.extensions.mesh.envoy.node_metadata` parses.
+    `extra_metadata` holds optional metadata."""
+    labels = {
+        "version": config.version,
+        "tags": list(config.tags),
+        "metadata": dict(config.metadata),
+        "authorities": authorities,
+        "reads_reports": True,
+        "fetches_keys": True,
+    }
+    return {
+        "id": f"{config.namespace}/{config.service}/{config.id}",
+        "cluster": config.service,
+        "locality": {"region": config.region, "zone": config.zone},
+        "metadata": {"kvstore": labels | extra_metadata},
+    }
+
+
+def bootstrap(
+    node_info: Mapping[str, Any],
+    admin: str,
+    clusters: Iterable[Mapping[str, Any]],
+    resources: EnvoyConfig = EnvoyConfig(),  # noqa: B008 - it never changes
+) -> dict[str, Any]:
+    """Returns the bootstrap configuration. `admin` is the admin socket, and `clusters` must include
+    the control plane's."""
+    static = [*clusters, _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))]
+    if "gateway" not in node_info.get("metadata", {}).get("kvstore", {}):
+        # A gateway has no route that takes a cluster name from the request, and its API key checks
+        # would pay for the filter on every request.
+        static = [*map(_internal_only, static)]
+    ads_source = {"ads": {}, "resource_api_version": "V3"}
+    backoff = {"base_interval": "0.2s", "max_interval": f"{limits.RECONNECT_MAX_S}s"}
+    service = {"cluster_name": DISCOVERY, "retry_policy": {"retry_back_off": backoff}}
+    # By default, every thread wakes ten times per second just to touch the watchdog.
+    watchdog = {
+        "miss_timeout": f"{limits.WATCHDOG_S}s",
+        "megamiss_timeout": f"{limits.WATCHDOG_S}s",
+    }
+    regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
+    return {
+        "node": node_info,
+        "admin": {"address": {"pipe": {"path": admin, "mode": 0o600}}},
+        "layered_runtime": {"layers": [{"name": "mesh", "static_layer": regex}]},
+        "dynamic_resources": {
+            "ads_config": {
+                "api_type": "DELTA_GRPC",
+                "transport_api_version": "V3",
+                "grpc_services": [{"envoy_grpc": service}],
+            },
+            "cds_config": ads_source,
+            "lds_config": ads_source,
+        },
+        "stats_flush_interval": f"{limits.STATS_INTERVAL_S / 2}s",
+        "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
+        "overload_manager": _overload(resources),
+        "static_resources": {"clusters": static},
+    }
+
+
+def _internal_only(cluster: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the cluster with an upstream filter that rejects proxied requests.
+
+    Members never route a request to a static cluster. Older members did, if the request's host was
+    the cluster's name, so the agent does not rely on the routes.
+    """
+    http1 = {"@type": _TYPE + _HTTP_OPTIONS, "explicit_http_config": {"http_protocol_options": {}}}
+    options = cluster.get("typed_extension_protocol_options", {}).get(_HTTP_OPTIONS, http1)
+    filters = options.get("http_filters", [_CODEC])
+    if _REJECT_PROXIED not in filters:
+        options = {**options, "http_filters": [_REJECT_PROXIED, *filters]}
+    return {**cluster, "typed_extension_protocol_options": {_HTTP_OPTIONS: options}}
+
+
+def _issuers_cluster(socket: str) -> dict[str, Any]:
+    """Returns the cluster from which Envoy fetches the signing keys of JWT issuers."""
+    endpoint = {"endpoint": {"address": {"pipe": {"path": socket}}}}
+    return {
+        "name": ISSUERS,
+        "type": "STATIC",
+        "connect_timeout": f"{limits.CONNECT_S}s",
+        "load_assignment": {
+            "cluster_name": ISSUERS,
+            "endpoints": [{"lb_endpoints": [endpoint]}],
+        },
+    }
+
+
+def _overload(resources: EnvoyConfig) -> dict[str, Any]:
+    """Returns the overload manager, which limits connections and responds with 503 when memory is
+    nearly exhausted."""
+    heap = "envoy.resource_monitors.fixed_heap"
+    return {
+        "resource_monitors": [
+            {
+                "name": "envoy.resource_monitors.global_downstream_max_connections",
+                "typed_config": {
+                    "@type": f"{_MONITORS}downstream_connections.v3.DownstreamConnectionsConfig",
+                    "max_active_downstream_connections": resources.connections,
+                },
+            },
+            {
+                "name": heap,
+                "typed_config": {
+                    "@type": f"{_MONITORS}fixed_heap.v3.FixedHeapConfig",
+                    "max_heap_size_bytes": resources.memory_bytes,
+                },
+            },
+        ],
+        "actions": [
+            _action("shrink_heap", heap, 0.9),
+            _action("stop_accepting_requests", heap, 0.98),
+        ],
+    }
+
+
+def _action(name: str, monitor: str, threshold: float) -> dict[str, Any]:
+    trigger = {"name": monitor, "threshold": {"value": threshold}}
+    return {"name": f"envoy.overload_actions.{name}", "triggers": [trigger]}

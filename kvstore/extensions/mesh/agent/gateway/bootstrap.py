@@ -1,0 +1,127 @@
+"""Builds the bootstrap configuration of a gateway's Envoy. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvstore.agent.config import GatewayConfig, ServiceConfig
+from kvstore.extensions.mesh.agent.envoy import bootstrap as envoy
+from kvstore.extensions.mesh.agent.envoy import limits
+from kvstore.extensions.mesh.agent.envoy.access_log import resolve_log_path
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address
+from kvstore.extensions.mesh.agent.envoy.tracing import collector_cluster, parse_collector, tracing
+from kvstore.extensions.mesh.agent.gateway.limits import AUTHZ_REQUESTS_MAX, MEMBER_EJECTION_S
+from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL
+from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
+
+__all__ = ("bootstrap", "labels_of")
+
+_CREDENTIALS: Final = "credentials"
+
+
+def labels_of(edge: GatewayConfig) -> dict[str, str]:
+    """Returns the labels that resources select gateways by, and that DNS uses to distinguish
+    them."""
+    labels = {"istio": "ingressgateway"}
+    if edge.is_open:
+        labels |= dict((OPEN_LABEL,))
+    if edge.tcp_ports:
+        labels |= dict((TCP_LABEL,))
+    if edge.credentials:
+        labels |= dict((CREDENTIALS_LABEL,))
+    return labels
+
+
+def bootstrap(
+    config: ServiceConfig,
+    edge: GatewayConfig,
+    *,
+    members: Mapping[str, Any],
+    admin: str,
+    identity: str,
+    authorities: str,
+    certificate: str,
+    credentials: str,
+) -> dict[str, Any]:
+    """Returns the bootstrap configuration.
+
+    `identity` is the workload certificate directory, `certificate` is the file with the server
+    certificate and key, and `credentials` is the SDS socket for other certificates. Each may be
+    empty.
+    """
+    pair = {"certificate": certificate, "key": certificate}
+    gateway_metadata = {
+        "listen": [
+            {"at": format_address(each.ip, each.port), **(pair if each.is_secure else {})}
+            for each in edge.listen
+        ],
+        "zone": edge.dns_zone,
+        "open": edge.is_open,
+        "without_cluster": "allow" if edge.allows_without_cluster else "refuse",
+        "files": _CREDENTIALS if credentials else "",
+        **({} if edge.trusted_hops is None else {"trusted_hops": edge.trusted_hops}),
+        "proxy_protocol": edge.takes_proxy_protocol,
+        "headers_kib": edge.headers_kib,
+    }
+    collector = parse_collector(edge.trace_to) if edge.trace_to else None
+    node_info = envoy.node(
+        config,
+        authorities,
+        identity=identity,
+        tracing=tracing(collector, edge.trace_sample) if collector else {},
+        access_log=resolve_log_path(edge.access_log),
+        credentials=_CREDENTIALS if edge.credentials else "",
+        secrets=_CREDENTIALS if credentials else "",
+        gateway=gateway_metadata,
+    )
+    clusters = [collector_cluster(collector, authorities)] if collector else []
+    if credentials:
+        clusters.append(_credentials_cluster(credentials))
+    member_cluster = {
+        **members,
+        "outlier_detection": _OUTLIER_DETECTION,
+        "circuit_breakers": _CIRCUIT_BREAKERS,
+    }
+    return envoy.bootstrap(node_info, admin, (member_cluster, *clusters), edge.share)
+
+
+def _credentials_cluster(socket: str) -> dict[str, Any]:
+    options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+    http2: dict[str, Any] = {"explicit_http_config": {"http2_protocol_options": {}}}
+    endpoint = {"endpoint": {"address": {"pipe": {"path": socket}}}}
+    return {
+        "name": _CREDENTIALS,
+        "type": "STATIC",
+        "connect_timeout": f"{limits.CONNECT_S}s",
+        "typed_extension_protocol_options": {
+            options: {"@type": f"type.googleapis.com/{options}", **http2}
+        },
+        "load_assignment": {
+            "cluster_name": _CREDENTIALS,
+            "endpoints": [{"lb_endpoints": [endpoint]}],
+        },
+    }
+
+
+_CIRCUIT_BREAKERS: Final = {
+    # Envoy's defaults allow 1,024 concurrent requests and 3 retries. API key checks beyond that
+    # would fail, which lets requests through in fail-open mode.
+    "thresholds": [
+        dict.fromkeys(("max_pending_requests", "max_requests", "max_retries"), AUTHZ_REQUESTS_MAX)
+    ]
+}
+_OUTLIER_DETECTION: Final = {
+    # Every request triggers an API key check on a member, so eject unreachable members quickly.
+    "split_external_local_origin_errors": True,
+    "consecutive_local_origin_failure": 1,
+    "enforcing_consecutive_local_origin_failure": 100,
+    "enforcing_local_origin_success_rate": 0,
+    "enforcing_success_rate": 0,
+    "consecutive_gateway_failure": 3,
+    "enforcing_consecutive_gateway_failure": 100,
+    "interval": "0.5s",
+    "base_ejection_time": f"{MEMBER_EJECTION_S}s",
+    "max_ejection_time": f"{2 * MEMBER_EJECTION_S}s",
+    "max_ejection_percent": 50,
+}

@@ -1,0 +1,202 @@
+"""A gateway: an edge Envoy that is configured by the cluster and discovered through DNS.
+
+open   reserves addresses, loads certificates and starts Envoy;
+       the agent then registers the service `gateway`
+drain  after deregistration, makes clients reconnect and waits for in-flight requests
+close  stops Envoy
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.agent import limits as agent_limits
+from kvstore.agent.config import ConfigError, ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.async_import import load
+from kvstore.client.aio import AsyncClient
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address
+from kvstore.extensions.mesh.agent.envoy.admin import AdminError
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
+from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck, ReportState
+from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
+from kvstore.extensions.mesh.agent.envoy.proxied_instance import UpdateRegistration
+from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
+from kvstore.extensions.mesh.agent.gateway import limits
+from kvstore.extensions.mesh.agent.gateway.addresses import reserve
+from kvstore.extensions.mesh.agent.gateway.bootstrap import bootstrap, labels_of
+from kvstore.extensions.mesh.agent.gateway.certificate import Certificate
+from kvstore.extensions.mesh.agent.gateway.ports import allocate_ports
+from kvstore.extensions.mesh.agent.gateway.reporting import PortErrors, with_report
+from kvstore.extensions.mesh.gateway_reports import GatewayReport
+from kvstore.model.names import ServiceName
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
+
+__all__ = ("Gateway",)
+
+_LOG = logging.getLogger(__name__)
+
+
+class Gateway:
+    """One gateway. Must be closed, even if it was never opened."""
+
+    check_name: Final = "envoy"
+    """Check name under which Envoy's health is reported."""
+
+    def __init__(
+        self, config: ServiceConfig, client: AsyncClient, *, stop_with_agent: bool
+    ) -> None:
+        """`config` must have an ID and an address. Raises StartError."""
+        assert config.edge is not None
+        self._edge = config.edge
+        self.application = replace(config, metadata={**labels_of(config.edge), **config.metadata})
+        self.registered = self.application
+        """The registration to publish, final once the gateway is open."""
+        self.application_ip: Final = config.address
+        self.environment: Mapping[str, str] = {}
+        self._client = client
+        binary = find_envoy(self._edge.envoy)
+        self._proxy = Proxy(self.application, client, binary, stop_with_agent=stop_with_agent)
+        self.admin: Final = self._proxy.admin
+        self.issuers: Final = self._proxy.issuers
+        self._check: EnvoyCheck | None = None
+        self._credentials: Credentials | None = None
+        self._port_errors = PortErrors(self.admin)
+
+    async def open(self) -> None:
+        """Starts Envoy and waits until it accepts connections. Raises StartError."""
+        edge, proxy = self._edge, self._proxy
+        reserve(proxy.reserved, edge.listen)
+        certificate = self._watch_certificate()
+        credentials = await self._open_credentials(certificate)
+        proxy.watch_access_log(edge.access_log)
+        await proxy.get_identity()
+
+        def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
+            return bootstrap(
+                self.application,
+                edge,
+                members=proxy.members.cluster(self.application.id),
+                admin=socket,
+                identity=identity,
+                authorities=system_ca_bundle(),
+                certificate=str(certificate.file) if certificate else "",
+                credentials=credentials,
+            )
+
+        await proxy.start(
+            build_bootstrap, frozenset(format_address(each.ip, each.port) for each in edge.listen)
+        )
+        self.registered = await self._with_report()
+        proxy.report_traffic()
+        if proxy.members.has_login:
+            proxy.spawn(self._keep_token_valid(), "token")
+        if edge.tcp_ports:
+            own = ServiceName(self.application.namespace, self.application.service)
+            proxy.spawn(allocate_ports(self._client, edge.tcp_ports, own), "ports")
+
+    async def _with_report(self) -> ServiceConfig:
+        """Returns the service with the current report in its metadata."""
+        ports = await self._port_errors.poll()
+        complete, in_use = (
+            await self._credentials.reports() if self._credentials else (GatewayReport(),) * 2
+        )
+        metadata = with_report(
+            {**self.application.metadata, **self._proxy.tls_metadata},
+            replace(complete, ports=ports),
+            replace(in_use, ports=ports),
+        )
+        return replace(self.application, metadata=metadata)
+
+    async def _update_report(self, change: UpdateRegistration) -> None:
+        while True:
+            await asyncio.sleep(limits.CREDENTIALS_SCAN_S)
+            self._publish(change, await self._with_report())
+
+    def _publish(self, change: UpdateRegistration, service: ServiceConfig) -> None:
+        if service != self.registered:
+            self.registered = service
+            change(service)
+
+    async def _keep_token_valid(self) -> None:
+        """Keeps the gateway's token valid on all members.
+
+        Any member may receive an API key check, and would reject it if it did not know the token.
+        """
+        is_good = True
+        while True:
+            # Back off after a failed login.
+            await asyncio.sleep(
+                limits.TOKEN_REFRESH_S if is_good else agent_limits.REJECTED_RETRY_S
+            )
+            is_good = await self._proxy.members.use_token()
+
+    def _watch_certificate(self) -> Certificate | None:
+        if not self._edge.certificate:
+            return None
+        try:
+            certificate = Certificate(self._edge.certificate, self._edge.key, self._proxy.directory)
+        except ConfigError as error:
+            raise StartError(AgentExit.FAILED, f"--tls-cert: {error}") from None
+        self._proxy.spawn(certificate.run(), "certificate")
+        return certificate
+
+    async def _open_credentials(self, own: Certificate | None) -> str:
+        """Starts the SDS server and returns its socket path, or an empty string if Envoy must read
+        the files itself."""
+        directory = self._edge.credentials
+        if directory and not os.path.isdir(directory):  # noqa: ASYNC240 - it does nothing else yet
+            raise StartError(AgentExit.FAILED, f"--credentials: {directory} is not a directory")
+        try:
+            await load("kvstore.extensions.mesh.agent.gateway.credentials")
+        except ImportError:
+            if not directory:
+                return ""
+            text = "--credentials requires the xds-protos package; run: pip install xds-protos"
+            raise StartError(AgentExit.FAILED, text) from None
+        from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
+
+        self._credentials = Credentials(
+            Path(directory) if directory else None, own.pair if own else None
+        )
+        socket = self._proxy.directory / "names.sock"
+        await self._credentials.open(socket)
+        return str(socket)
+
+    async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
+        """Monitors the gateway until it drains, reporting health and registration changes."""
+        # `retry_identity` may publish an outdated report; the next scan corrects it.
+        self._proxy.retry_identity(self.registered, partial(self._publish, change))
+        self._proxy.spawn(self._update_report(change), "report")
+        self._check = EnvoyCheck(self._proxy, self.application.service)
+        await self._check.run(report)
+
+    async def drain(self, timeout_s: float, *, all_acknowledged: bool) -> None:
+        """Waits until traffic to the deregistered gateway stops, or until `timeout_s` elapses."""
+        if self._check:
+            self._check.is_stopping = True
+        with contextlib.suppress(AdminError):
+            await self.admin.fail_health_check()
+        if not all_acknowledged:
+            # Clients may still have the DNS record cached.
+            dns_wait_s = min(limits.DNS_S, timeout_s)
+            _LOG.info("waiting %.1f s for cached DNS records of the gateway to expire", dns_wait_s)
+            await asyncio.sleep(dns_wait_s)
+            timeout_s -= dns_wait_s
+        await self._proxy.wait_idle(self.admin.gateway_requests, limits.IDLE_S, timeout_s)
+
+    async def close(self) -> None:
+        """Stops Envoy and releases all resources."""
+        await self._proxy.close()
+        if self._credentials:
+            await self._credentials.close()

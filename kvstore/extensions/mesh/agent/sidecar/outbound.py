@@ -1,0 +1,245 @@
+"""Allocates a local address for each upstream, with the upstream's standard ports.
+
+Each service has one cluster-wide loopback network, 127.A.B.0/24. Its first address is stored in the
+cluster, returned by DNS and shared by all sidecars on a host. The other addresses are allocated per
+host to individual sidecars, which pass them to their applications.
+
+Most applications bind the wildcard address, which fails if the port is in use on any address. A
+sidecar therefore avoids the ports of local applications by adding `PORT_STEP`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Collection, Container, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from kvstore.agent import limits
+from kvstore.agent.config import ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.client.aio import AsyncClient
+from kvstore.client.errors import KvError
+from kvstore.client.registry.values import Health, Instance, Selection
+from kvstore.client.txn import Get, ModRevision, Put
+from kvstore.client.values import KeyValue, RangeResult
+from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
+from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
+from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
+from kvstore.extensions.mesh.agent.sidecar.limits import PORT_STEP
+from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
+from kvstore.extensions.mesh.common_types import application_ports
+from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
+
+__all__ = (
+    "UpstreamRoute",
+    "cluster_addresses",
+    "offset_port",
+    "allocate_upstreams",
+    "free_address",
+    "own_addresses",
+)
+
+_LOG = logging.getLogger(__name__)
+_ALL: Final = Selection(health=Health.ALL)
+_UNKNOWN: Final = 80
+"""Default port for an upstream whose ports are unknown."""
+_PORT_MAX: Final = 65_535
+
+
+class UpstreamRoute(NamedTuple):
+    """An upstream's local addresses, as seen by Envoy and by the application."""
+
+    outbound: tuple[Outbound, ...]
+    upstream: UpstreamAddress
+
+
+class _Ports(NamedTuple):
+    """The ports of one upstream."""
+
+    by_name: Mapping[str, int]
+    """Ports by name. The first is the primary port."""
+    used_here: Collection[int] = ()
+    """Ports used by applications on this host."""
+
+
+def offset_port(port: int) -> int:
+    """Returns the sidecar's alternative to a port that an application may use."""
+    return port + PORT_STEP if port + PORT_STEP <= _PORT_MAX else port - PORT_STEP
+
+
+async def allocate_upstreams(
+    config: ServiceConfig,
+    client: AsyncClient,
+    reserved: ReservedAddresses,
+    local_services: Iterable[ServiceConfig] = (),
+) -> list[UpstreamRoute]:
+    """Allocates local addresses for all upstreams. Raises StartError.
+
+    `local_services` are the services started by the same agent, which may not be registered yet.
+    """
+    assert config.mesh is not None
+    hosts: dict[str | ServiceName, list[Upstream]] = {}
+    for call in parse_upstreams(config.mesh.calls):
+        hosts.setdefault(call.service(config.namespace) or call.host, []).append(call)
+    known = await cluster_addresses(
+        client, (each for each in hosts if isinstance(each, ServiceName))
+    )
+    routes = []
+    for host, calls in hosts.items():
+        service = host if isinstance(host, ServiceName) else None
+        near = [each for each in local_services if (each.namespace, each.service) == service]
+        ports = await _ports(client, service, calls, config, near)
+        address = (known.get(service) if service else None) or free_address(str(host))
+        routes.append(_allocate(calls[0], ports, address, reserved))
+    return routes
+
+
+async def _ports(
+    client: AsyncClient,
+    service: ServiceName | None,
+    calls: Iterable[Upstream],
+    config: ServiceConfig,
+    local_services: Iterable[ServiceConfig],
+) -> _Ports:
+    """Returns the requested ports, or all of the service's ports if none is specified."""
+    instances: tuple[Instance, ...] = ()
+    if service:
+        try:
+            result = await client.registry.get_instances(
+                service.service, namespace=service.namespace, selection=_ALL
+            )
+            instances = result.instances
+        except KvError as error:
+            _LOG.warning("cannot look up the ports of %s: %s", service, error.message)
+    known: dict[str, int] = {}
+    used_here = set(config.ports.values())
+    for each in instances:
+        ports = application_ports(each.ports, each.metadata)
+        for name, port in ports.items():
+            known.setdefault(name, port)
+        if each.address == config.address:
+            used_here.update(ports.values())
+    for near in local_services:
+        for name, port in near.ports.items():
+            known.setdefault(name, port)
+        used_here.update(near.ports.values())
+    named = {port: name for name, port in known.items()}
+    requested = {named.get(each.port, str(each.port)): each.port for each in calls if each.port}
+    if any(not each.port for each in calls):
+        requested = known | requested
+    if requested:
+        return _Ports(requested, used_here)
+    return _Ports({"main": _UNKNOWN}, {*used_here, _UNKNOWN})
+
+
+def _allocate(
+    call: Upstream, ports: _Ports, address: str, reserved: ReservedAddresses
+) -> UpstreamRoute:
+    """Reserves a dedicated address in the service's network, and also binds the shared first
+    address."""
+    numbers = list(ports.by_name.values())
+    preferred = [offset_port(each) if each in ports.used_here else each for each in numbers]
+    for listened in (preferred, list(map(offset_port, numbers))):
+        ip = next((each for each in own_addresses(address) if reserved.reserve(each, listened)), "")
+        if ip:
+            break
+    else:
+        raise StartError(
+            AgentExit.FAILED,
+            f"--upstreams: no free address in the network of {address} for {call.host}",
+        )
+    outbound = []
+    for number, at in zip(numbers, listened, strict=True):
+        # DNS returns this address. Another user's sidecars may already hold it.
+        also = (format_address(address, at),) if reserved.share(address, at) else ()
+        outbound.append(Outbound(call.host, number, (format_address(ip, at), *also)))
+    named = dict(zip(ports.by_name, listened, strict=True))
+    return UpstreamRoute(tuple(outbound), UpstreamAddress(call.variable_prefix, ip, named))
+
+
+_NETWORKS: Final = 254 * 256
+"""127.1.0.0/24 to 127.254.255.0/24. The remaining loopback networks are left for manual use."""
+
+
+def free_address(name: str, taken: Container[str] = ()) -> str:
+    """Returns the first address of a free network, preferring one derived from a hash of `name`."""
+    start = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
+    for number in range(start, start + _NETWORKS):
+        high, low = divmod(number % _NETWORKS, 256)
+        address = f"127.{high + 1}.{low}.1"
+        if address not in taken:
+            return address
+    raise ValueError(f"no free address for {name}: all {_NETWORKS} networks are allocated")
+
+
+def own_addresses(address: str) -> Iterable[str]:
+    """Returns the addresses in a service's network that are available to individual sidecars."""
+    network = address.rpartition(".")[0]
+    return (f"{network}.{number}" for number in range(2, 255))
+
+
+async def cluster_addresses(
+    client: AsyncClient, services: Iterable[ServiceName]
+) -> dict[ServiceName, str]:
+    """Returns each service's cluster-wide address, allocating missing ones. Retries while the
+    cluster is unavailable."""
+    pending = list(dict.fromkeys(services))
+    backoff_s = limits.BACKOFF_MIN_S
+    while pending:
+        try:
+            addresses = await _read_addresses(client, pending)
+            missing = [each for each in pending if each not in addresses]
+            if not missing:
+                return addresses
+            await _add(client, missing)
+        except KvError as error:
+            if error.code in PERMANENT_ERRORS:
+                _LOG.warning(
+                    "cannot allocate DNS addresses for upstreams: %s; grant read and write access "
+                    "to %s",
+                    error.message,
+                    ADDRESSES_PREFIX.decode(),
+                )
+                break
+            if backoff_s == limits.BACKOFF_MIN_S:
+                _LOG.warning("the cluster is unavailable: %s; retrying", error.message)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+    return {}
+
+
+async def _read_addresses(
+    client: AsyncClient, services: list[ServiceName]
+) -> dict[ServiceName, str]:
+    response = await client.txn().then(*(Get(address_key(each)) for each in services)).commit()
+    addresses = {}
+    for service, each in zip(services, response.responses, strict=True):
+        kvs = each.kvs if isinstance(each, RangeResult) else ()
+        if kvs and (address := _text(kvs[0])).startswith("127."):
+            addresses[service] = address
+    return addresses
+
+
+async def _add(client: AsyncClient, services: list[ServiceName]) -> None:
+    """Allocates addresses. Does nothing if another agent allocates concurrently."""
+    response = await client.get_prefix(ADDRESSES_PREFIX)
+    taken = set(map(_text, response.kvs))
+    allocated = {kv.key for kv in response.kvs if _text(kv).startswith("127.")}
+    puts = []
+    for service in services:
+        if address_key(service) in allocated:  # allocated by another agent
+            continue
+        address = free_address(str(service), taken)
+        taken.add(address)
+        puts.append(Put(address_key(service), address))
+    if not puts:
+        return
+    nothing_new = ModRevision(ADDRESSES_PREFIX, prefix=True) < response.header.revision + 1
+    await client.txn().when(nothing_new).then(*puts).commit()
+
+
+def _text(kv: KeyValue) -> str:
+    return kv.value.decode("ascii", "replace")

@@ -1,0 +1,185 @@
+"""Assigns a virtual IP address to each upstream host and notifies Envoy of it.
+
+An assignment is stable while the application runs. Unique addresses let Envoy distinguish services
+that share a port, including non-HTTP services.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import Final
+
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.client.aio import AsyncClient
+from kvstore.client.errors import KvError
+from kvstore.client.registry.values import Health, Selection
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address
+from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
+from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
+from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
+from kvstore.extensions.mesh.agent.transparent.limits import (
+    LOOKUP_TIMEOUT_S,
+    NAMES_MAX,
+    PORTS_MAX,
+    REFRESH_S,
+    VIRTUAL,
+)
+from kvstore.extensions.mesh.agent.transparent.service_entries import ServiceEntryHosts
+from kvstore.extensions.mesh.common_types import application_ports, protocol_of
+from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT
+from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, parse_host
+from kvstore.model.names import ValidationError
+
+__all__ = ("Hosts", "UnknownServiceError")
+
+_LOG = logging.getLogger(__name__)
+_ALL: Final = Selection(health=Health.ALL)
+_FULL: Final = (".svc", f".svc.{DOMAIN}")
+"""Names with these suffixes are never forwarded to other name servers."""
+
+Announce = Callable[[Iterable[Outbound]], Awaitable[None]]
+"""Waits until Envoy accepts connections for these upstreams."""
+
+
+class UnknownServiceError(Exception):
+    """The name is in the cluster's domain, but no such service exists."""
+
+
+class _HostState:
+    """The cached state of a host name."""
+
+    def __init__(self) -> None:
+        self.address = ""
+        """Empty if the name is not a mesh host."""
+        self.ports: Mapping[str, int] = {}
+        """Ports by name. The first is the primary port."""
+        self.is_open = False
+        """Whether Envoy accepts connections at the address."""
+        self.is_resolved = False
+        """Whether the cluster has given a definite response."""
+        self.refresh_at = float("-inf")
+        """Time of the next refresh."""
+        self.refresh_task: asyncio.Task[None] | None = None
+
+
+class Hosts:
+    """The upstream hosts of one application."""
+
+    def __init__(self, namespace: str, client: AsyncClient, announce: Announce) -> None:
+        """Short names are resolved in `namespace`."""
+        self._scope = Scope(namespace)
+        self._client = client
+        self._service_entries = ServiceEntryHosts(namespace, client)
+        self._announce = announce
+        self._states: dict[Host, _HostState] = {}
+        self._free = VIRTUAL.hosts()
+        self._clock = asyncio.get_running_loop().time
+
+    @property
+    def outbound(self) -> tuple[Outbound, ...]:
+        """The hosts that have an address, for Envoy's configuration."""
+        return tuple(
+            each for host, state in self._states.items() for each in _outbound(host, state)
+        )
+
+    async def find(self, name: str) -> str:
+        """Returns a host's virtual address, or an empty string if the name is not in the mesh.
+
+        Raises UnknownServiceError, or OSError if the cluster is unavailable.
+        """
+        try:
+            host = parse_host(name, self._scope)
+        except ValidationError:
+            return ""
+        state = self._states.get(host)
+        if state is None:
+            if host.service is None and not await self._service_entries.ports(host):
+                return ""
+            state = self._states.get(host) or self._add_state(host)
+        if self._clock() > state.refresh_at:
+            state.refresh_task = state.refresh_task or asyncio.create_task(
+                self._refresh(host, state)
+            )
+            if not state.is_open:  # otherwise the address is final, so refresh in the background
+                await asyncio.shield(state.refresh_task)
+        if not state.address and name.lower().endswith(_FULL):
+            if not state.is_resolved:
+                raise ConnectionError("the cluster is unavailable")
+            raise UnknownServiceError(name)
+        return state.address
+
+    async def add_upstream(self, call: Upstream) -> UpstreamAddress:
+        """Assigns an address to a configured upstream before the application resolves it."""
+        host = parse_host(call.host, self._scope)
+        state = self._states.get(host) or self._add_state(host)
+        await self._refresh(host, state)
+        if call.port:
+            named = {port: name for name, port in state.ports.items()}
+            requested = {named.get(call.port, str(call.port)): call.port}
+            await self._assign(host, state, requested | dict(state.ports))
+        elif not state.ports:
+            await self._assign(host, state, {"main": DEFAULT_PORT})
+        return UpstreamAddress(call.variable_prefix, state.address, state.ports)
+
+    def _add_state(self, host: Host) -> _HostState:
+        """Adds a cache entry. If the cache is full, first evicts the names without an address."""
+        if len(self._states) >= NAMES_MAX:
+            self._states = {name: each for name, each in self._states.items() if each.address}
+        state = self._states[host] = _HostState()
+        return state
+
+    async def _refresh(self, host: Host, state: _HostState) -> None:
+        """Looks up whether the host exists and which ports it has."""
+        try:
+            ports = dict(state.ports)
+            if host.service:
+                namespace, service = host.service
+                instances = await self._client.registry.get_instances(
+                    service, namespace=namespace, selection=_ALL, timeout=LOOKUP_TIMEOUT_S
+                )
+                for each in instances:
+                    for name, port in application_ports(each.ports, each.metadata).items():
+                        ports.setdefault(name, port)
+            ports = {**await self._service_entries.ports(host), **ports}
+            if ports:
+                await self._assign(host, state, ports)
+            state.is_resolved = True
+            state.refresh_at = self._clock() + REFRESH_S
+        except KvError as error:
+            if error.code in PERMANENT_ERRORS and not state.is_resolved:
+                # A name with one dot may be external, such as `example.com`, so warn only within
+                # the namespace.
+                is_same_namespace = host.service and host.service.namespace == self._scope.namespace
+                level = logging.WARNING if is_same_namespace else logging.DEBUG
+                _LOG.log(level, "cannot look up upstream %s: %s", host, error.message)
+                state.is_resolved = True
+            state.refresh_at = self._clock() + LOOKUP_TIMEOUT_S
+        finally:
+            state.refresh_task = None
+
+    async def _assign(self, host: Host, state: _HostState, ports: Mapping[str, int]) -> None:
+        """Assigns an address and waits until Envoy listens on all of the host's ports."""
+        address = state.address or str(next(self._free, ""))
+        more = len(_numbers(ports)) - len(_numbers(state.ports))
+        if not address or len(self.outbound) + more > PORTS_MAX:
+            _LOG.warning(
+                "cannot assign an address to %s: the application has too many upstreams", host
+            )
+            return
+        state.ports, state.address = ports, address
+        await self._announce(_outbound(host, state))
+        state.is_open = True
+
+
+def _numbers(ports: Mapping[str, int]) -> Collection[int]:
+    """Returns the ports that clients may use, including the default port for HTTP services."""
+    is_http = bool(ports) and protocol_of(next(iter(ports))).is_http
+    return {*ports.values(), *((DEFAULT_PORT,) if is_http else ())}
+
+
+def _outbound(host: Host, state: _HostState) -> Iterable[Outbound]:
+    if state.address:
+        for port in sorted(_numbers(state.ports)):
+            yield Outbound(str(host), port, (format_address(state.address, port),))

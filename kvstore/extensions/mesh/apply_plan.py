@@ -1,0 +1,156 @@
+"""Prepares manifests for `mesh apply`: parses them and computes the change to each resource."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from kvstore.extensions.mesh.diff import FieldChange, changes
+from kvstore.extensions.mesh.limits import DOCUMENTS_MAX
+from kvstore.extensions.mesh.lint import check
+from kvstore.extensions.mesh.lint.access import without_keys
+from kvstore.extensions.mesh.manifest_parser import Problem, duplicate_warning, encode, read
+from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.workloads import ServiceView
+from kvstore.model.names import ValidationError
+
+__all__ = (
+    "Manifest",
+    "LoadResult",
+    "ApplyOutcome",
+    "ApplyStep",
+    "ParsedResource",
+    "load",
+    "step_of",
+    "warnings",
+)
+
+
+class Manifest(NamedTuple):
+    """A manifest to apply."""
+
+    name: str
+    content: bytes
+
+
+class ParsedResource(NamedTuple):
+    """A parsed resource with its source file and serialized value."""
+
+    source: str
+    """The file name."""
+    document: AnyDocument
+    value: bytes
+    """The value that will be stored."""
+
+
+class LoadResult(NamedTuple):
+    """The result of parsing several manifests."""
+
+    documents: tuple[ParsedResource, ...]
+    problems: tuple[Problem, ...]
+
+    @property
+    def errors(self) -> tuple[Problem, ...]:
+        """The errors, without warnings. If there are any, nothing is applied."""
+        return tuple(each for each in self.problems if not each.is_warning)
+
+
+def load(files: Iterable[Manifest], scope: Scope, *, are_new: bool = True) -> LoadResult:
+    """Parses manifests, in which each resource may appear only once. If `are_new` is set, the
+    resources are about to be applied, and JWT rules that can never work are rejected."""
+    found: dict[bytes, ParsedResource] = {}
+    problems: list[Problem] = []
+    for file in files:
+        reading = read(file.content, file.name, scope)
+        problems += reading.problems
+        for document in reading.documents:
+            if are_new and (unverifiable := list(without_keys(document))):
+                problems += (
+                    Problem(file.name, each.line, each.field, each.text, document=str(document))
+                    for each in unverifiable
+                )
+                continue
+            if document.kind in LATER_KINDS and (earlier := found.pop(document.key, None)):
+                problems += duplicate_warning(earlier.document, document, file.name)
+            text = _excess(document, found)
+            try:
+                value = b"" if text else encode(document)
+            except ValidationError as error:
+                text = str(error)
+            if text:
+                line = document.lines.get("spec", 0)
+                problems.append(Problem(file.name, line, "", text, document=str(document)))
+            else:
+                found[document.key] = ParsedResource(file.name, document, value)
+    return LoadResult(tuple(found.values()), tuple(problems))
+
+
+def _excess(document: AnyDocument, found: dict[bytes, ParsedResource]) -> str:
+    if other := found.get(document.key):
+        return f"{document} is also defined in {other.source}; remove one of the definitions"
+    if len(found) >= DOCUMENTS_MAX:
+        return f"too many resources (maximum {DOCUMENTS_MAX}); apply them in batches"
+    return ""
+
+
+class ApplyOutcome(StrEnum):
+    """The effect of applying a resource."""
+
+    CREATED = "created"
+    CHANGED = "changed"
+    UNCHANGED = "unchanged"
+
+
+class ApplyStep(NamedTuple):
+    """The planned change to one resource."""
+
+    written: ParsedResource
+    outcome: ApplyOutcome
+    changes: tuple[FieldChange, ...] = ()
+    """The field changes, if the resource already exists."""
+
+
+def step_of(written: ParsedResource, stored: bytes | None) -> ApplyStep:
+    """Compares a resource with its stored value, which is None if it does not exist."""
+    if stored is None:
+        return ApplyStep(written, ApplyOutcome.CREATED)
+    if stored == written.value:
+        return ApplyStep(written, ApplyOutcome.UNCHANGED)
+    found = changes(_object(stored), written.document.written)
+    return ApplyStep(written, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
+
+
+def _object(stored: bytes) -> dict[str, Any]:
+    """Parses a stored value, tolerating arbitrary data written by other clients."""
+    try:
+        found = json.loads(stored)
+    except (ValueError, RecursionError):
+        return {}
+    return found if isinstance(found, dict) else {}
+
+
+def warnings(
+    applied: Sequence[ParsedResource],
+    active: Sequence[AnyDocument],
+    services: Iterable[ServiceView],
+    domain: str,
+) -> list[Problem]:
+    """Returns the lint warnings that the applied resources would have once active, in file
+    order."""
+    sources = {each.document.key: each.source for each in applied}
+    created = {each.key: each.created for each in active if each.key in sources}
+    documents = [each for each in active if each.key not in sources]
+    for written in applied:
+        document = written.document
+        documents.append(replace(document, created=created.get(document.key, 0)))
+    order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
+    found = [
+        Problem(source, each.line, each.field, each.text, True, str(each.document))
+        for each in check(documents, services, domain)
+        if (source := sources.get(each.document.key)) is not None
+    ]
+    return sorted(found, key=lambda each: (order[each.source], each.line))

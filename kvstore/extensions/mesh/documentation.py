@@ -1,0 +1,385 @@
+"""Generates the mesh resource reference from the schema tables.
+
+Run `python -m kvstore.extensions.mesh.documentation docs/reference/mesh-resources.md` to regenerate
+the page. A test checks that it is current.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby
+from pathlib import Path
+
+from kvstore.extensions.mesh.gateway_api import schema as gateway_api
+from kvstore.extensions.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED_KINDS, ClientType
+from kvstore.extensions.mesh.manifest_parser import SCHEMA
+from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.schema.annotations import ANNOTATIONS, PREFIX
+from kvstore.extensions.mesh.schema.fields import Field, FieldType, ListOf, MapOf, Message, Scalar
+from kvstore.extensions.mesh.schema.unsupported import KINDS
+
+__all__ = ("limitations", "main", "markdown", "messages", "table_row", "tables")
+
+_INTRODUCTION = """\
+# Istio resource reference
+
+The service mesh is configured with Istio resources from `networking.istio.io` and
+`security.istio.io`; `v1`, `v1beta1` and `v1alpha3` are equivalent. This page lists every field, in
+dotted form such as `http.match`. It is generated (`python -m kvstore.extensions.mesh.documentation
+docs/reference/mesh-resources.md`).
+
+An unknown or unsupported field is rejected with its file, line and an alternative. A valid but
+suspicious value produces a warning. Nothing is ignored silently.
+
+A YAML or JSON manifest may contain several resources, optionally in a `List`. The Kubernetes kinds
+[Service](#service), [EndpointSlice](#endpointslice) and [Namespace](#namespace) are applied. Other
+Kubernetes and extension kinds, such as Argo's Rollout, are skipped with a warning. Field names may
+be in camel or snake case. Server-managed fields such as `status` and `uid` are dropped.
+
+## Names
+
+**Services.** `payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` all
+name the service `payment` in the namespace `shop`. The shortest form uses the resource's namespace.
+A two-label host declared by a [ServiceEntry](#serviceentry), such as `httpbin.org`, is not a
+service.
+
+**Instance labels**, used by subsets and selectors, are `app` (the service), `version`, and each tag
+with the value `true`. Metadata entries are labels too, and override the others. A
+[WorkloadEntry](#workloadentry) declares its own labels.
+
+**Service accounts** are named after the service: `cluster.local/ns/shop/sa/order` is `order` in
+`shop`. `cluster.local` always means the mesh's domain, even if `--mesh-domain` sets another one.
+
+**Mesh-wide policies** are security policies without a `selector` in the namespace `istio-system`.
+
+**Durations** have the form `100ms`, `5s` or `1h30m`, with a resolution of 1 ms.
+
+## Precedence
+
+If two resources conflict, the older one wins. `kvstore mesh explain` shows which are hidden.
+
+* **VirtualService**: one per host. An exact host wins over a wildcard, and a longer wildcard over a
+  shorter one. At a gateway all apply, [longest path first](#at-gateways).
+  [Gateway API](gateway-api.md#precedence) routes are treated as VirtualServices.
+* **DestinationRule**: those in the first of these namespaces that has any: the caller's, the
+  service's, `istio-system`. Rules for one host merge their subsets; the oldest traffic policy wins.
+* **PeerAuthentication**: the most specific: port, then selector, namespace and mesh. At the same
+  level, the oldest applies. If it sets no mode, a newer one can set only `STRICT`; Istio ignores
+  the newer one.
+* **AuthorizationPolicy** and **RequestAuthentication**: all that match.
+
+Each part of a subset's policy, such as `connectionPool`, replaces the host's entirely; fields are
+not merged. An entry in `portLevelSettings` replaces the whole policy on its port.
+
+## Policy enforcement
+
+Sidecars and gateways enforce an AuthorizationPolicy, a RequestAuthentication, `STRICT` and a
+Gateway's `MUTUAL` within a second, including on open connections. Allowed callers stay connected.
+
+| a denied caller has | result |
+|---|---|
+| an open HTTP connection | the next request gets 403, or 401 for an invalid token |
+| a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
+
+* A stream stays open if the rule depends on its token or on headers other than `Host`.
+* A change from or to `DISABLE` fails no requests. Sidecars accept both transports until their
+  callers have switched, which delays the new mode by about a second, or by five if a proxy does not
+  respond. `STRICT` then closes the streams and TCP connections that were opened in plaintext.
+* A change that replaces a listener's settings, such as a mode or a TCP port's rules, drains its
+  connections. An HTTP connection serves one more request with the old settings. WebSockets,
+  streams, downloads and TCP connections continue for up to a day, or ten minutes at a gateway.
+* When a sidecar gets its first rule on paths, it [normalizes](#path-normalization) them on new
+  connections. On a connection opened earlier, a path such as `//a` gets 403.
+* In a container without the `SYS_PTRACE` capability, the agent cannot close individual connections.
+  To disconnect a denied caller it replaces its Envoy, which closes all inbound and outbound
+  connections of the instance within 30 seconds.
+
+## Path normalization
+
+Some applications read `//admin` or `/public/..%2Fadmin` as `/admin`, and others need `%2F`
+unchanged. `meshConfig.pathNormalization.normalization` in the [IstioOperator](#istiooperator)
+selects the path that rules, routes and applications see. The query is never changed.
+
+| type | `/a/./b%2Fc//d` becomes | effect |
+|---|---|---|
+| `NONE` | `/a/./b%2Fc//d` | none |
+| `BASE` | `/a/b%2Fc//d` | resolves dot segments, backslashes and escapes such as `%61` |
+| `MERGE_SLASHES` | `/a/b%2Fc/d` | also merges slashes |
+| `DECODE_AND_MERGE_SLASHES` | `/a/b/c/d` | also decodes `%2F` and `%5C` to `/` |
+
+The default is `BASE`, but `DECODE_AND_MERGE_SLASHES` where a check depends on the path:
+
+* at a sidecar, if any of its AuthorizationPolicies has `paths` or `notPaths`;
+* at a gateway, for the hosts and ports that such a rule can match. Limit the rule with `hosts` or
+  `targetRefs` to leave the other hosts alone;
+* at a gateway, for a host whose routes match on paths and differ in API key requirements, rate
+  limits, body limits or token claims, or reject some paths with a 4xx `directResponse`.
+
+Unlike in Istio, a weaker type cannot bypass a check. A path gets 403 if the strictest type could
+change it to one that the check treats differently. With `BASE` and a rule for `/files/*`,
+`/files/a%2Fb` is forwarded unchanged, but `/files%2Fa` and `/a/..%2Ffiles/b` are denied. A suffix,
+template or regular expression makes every `//`, `%2F` and `%5C` ambiguous.
+
+No type changes case or removes path parameters. If an application reads `/Files/a` or `/files;x/a`
+as `/files/a`, list the allowed paths instead of the denied ones.
+
+A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
+has a route that matches or rewrites paths and needs no API key.
+
+Upgrade all members before you set the type, because older ones ignore it and do not store it.
+
+## JWT signing keys
+
+If a [RequestAuthentication](#requestauthentication) has an `issuer` but neither `jwks` nor
+`jwksUri`, Envoy's local agent finds the keys through OpenID Connect Discovery, at
+`https://login.example.com/.well-known/openid-configuration`. Members never contact issuers.
+
+* **Verification.** The response must name exactly the configured issuer. An `https://` issuer's
+  keys must also use HTTPS, with a certificate that the host trusts (`SSL_CERT_FILE` sets another CA
+  bundle). The agent follows no redirects and uses no proxy.
+* **Allowed addresses.** A public issuer cannot point the agent at a private network, and a private
+  issuer cannot point it at the agent's own host. Link-local and other cloud metadata addresses are
+  never contacted.
+* **Rotation.** New keys take effect within six minutes. If the issuer is unreachable, the last keys
+  stay valid for a day.
+* **Missing keys.** That issuer's tokens get 401; other issuers are unaffected. The agent's log,
+  `kvstore service get` and `kvstore mesh explain` show why. The agent retries at least once a
+  minute.
+* **Limits.** `timeout` covers both responses, which may be 256 KiB each. Symmetric keys are
+  ignored, because any reader could sign with them.
+* **Revocation.** A key set without a usable key revokes the issuer's keys: its tokens get 401
+  within six minutes. Invalid keys are skipped, also in `jwks`.
+* **With `jwksUri`**, the agent fetches that URL with the same limits, refresh and revocation, but
+  allows symmetric keys. An Envoy without a current agent fetches the URL itself, and keeps its
+  cached keys when the set becomes empty.
+"""
+_AT_GATEWAYS = """\
+## At gateways
+
+DestinationRules and ServiceEntries apply to a gateway as to any caller. Its labels are
+`app: gateway`, `istio: ingressgateway` and those of `--label`; `app: istio-ingressgateway` also
+selects it. External clients can use two kinds of host name:
+
+* Built-in names, such as `payment.lb.kv.local`, use the service's mesh VirtualService.
+* Hosts of a [Gateway](#gateway) use all VirtualServices bound to it. Each keeps its own route
+  order. Between resources, the longer path takes precedence, then the older resource.
+
+An [AuthorizationPolicy](#authorizationpolicy) or [RequestAuthentication](#requestauthentication)
+applies to gateways that match its namespace and `selector`. A
+[PeerAuthentication](#peerauthentication) does not: the Gateway's `tls` controls client connections.
+
+These VirtualService annotations add features that Istio lacks. They apply only at gateways:
+"""
+_SMALL = 4
+"""Maximum number of fields of a type that is described in one line."""
+_SHORT = 2
+"""The same limit for a type that is used only once."""
+_RULE = "|---"
+_COMMON_TYPES = "## Common types\n"
+_UNSUPPORTED_KINDS = """
+## Unsupported kinds
+
+These Istio kinds are rejected:
+
+| kind | alternative |
+|---|---|"""
+_LIMITATIONS = """
+## Limitations by client type
+
+Sidecars support everything on this page, with the few exceptions below. Proxyless gRPC
+(`xds:///payment`) and the Python client support less. An empty cell means that the field is
+supported.
+
+| field | sidecar | proxyless gRPC | Python client |
+|---|---|---|---|"""
+
+
+def markdown() -> str:
+    """Returns the contents of docs/reference/mesh-resources.md."""
+    lines = [_INTRODUCTION, _AT_GATEWAYS, *_annotations(), ""]
+    lines += tables([SCHEMA[kind] for kind in Kind if kind not in gateway_api.SCHEMA])
+    lines += [_UNSUPPORTED_KINDS, *(table_row(kind, text) for kind, text in KINDS.items())]
+    lines += [_LIMITATIONS, *limitations(kind for kind in Kind if kind not in gateway_api.SCHEMA)]
+    return "\n".join(lines) + "\n"
+
+
+def tables(roots: Sequence[Message]) -> Iterator[str]:
+    """Yields the field tables of these resource kinds."""
+    parts = _parts(roots)
+    small = [each for each in parts.values() if _is_small(each, parts)]
+    for message in (*roots, *(each for each in parts.values() if each not in roots)):
+        if message not in small:
+            yield from (
+                f"## {message.title}",
+                "",
+                message.description,
+                "",
+                *_table(message, parts),
+                "",
+            )
+    yield from (_COMMON_TYPES, table_row("type", "fields"), _RULE * 2 + "|")
+    yield from (table_row(each.title, _in_a_line(each, parts)) for each in small)
+
+
+def _annotations() -> Iterator[str]:
+    """Yields the table of annotations."""
+    yield table_row("annotation", "value", "meaning")
+    yield _RULE * 3 + "|"
+    for name, annotation in ANNOTATIONS.items():
+        yield table_row(f"`{PREFIX}{name}`", annotation.value, annotation.text)
+
+
+def messages(root: Message) -> Iterator[Message]:
+    """Yields a message type and all its nested types, outermost first."""
+    waiting = [root]
+    while waiting:
+        message = waiting.pop(0)
+        yield message
+        waiting = [each for _, each in _within(message)] + waiting
+
+
+def _within(message: Message) -> Iterator[tuple[str, Message]]:
+    """Yields the directly nested message types with their field names."""
+    for each in message.fields:
+        inner = _innermost(each.type)
+        if isinstance(inner, Message) and not each.unsupported:
+            yield each.name, inner
+
+
+def _parts(roots: Iterable[Message]) -> dict[str, Message]:
+    """Returns the types that get their own entry, by title: those used in several fields, and
+    nested types that are also resource kinds."""
+    uses: dict[str, set[tuple[str, str]]] = {}
+    found = {each.title: each for root in roots for each in messages(root)}
+    for message in found.values():
+        for name, inner in _within(message):
+            uses.setdefault(inner.title, set()).add((message.title, name))
+    for root in roots:
+        uses.get(root.title, set()).add((root.title, ""))
+    return {title: each for title, each in found.items() if len(uses.get(title, ())) > 1}
+
+
+def _is_small(part: Message, parts: Mapping[str, Message]) -> bool:
+    """Returns whether a type can be described in one line."""
+    return len(part.fields) <= _SMALL and all(each.title in parts for _, each in _within(part))
+
+
+# ---- fields -------------------------------------------------------------------------------------
+
+
+def _table(message: Message, parts: Mapping[str, Message]) -> list[str]:
+    return [table_row("field", "value", "meaning"), _RULE * 3 + "|", *_rows(message, "", parts)]
+
+
+def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator[str]:
+    """Yields a row for each field, followed by its nested fields unless their type has its own
+    entry."""
+    for _, same in groupby(
+        message.fields, key=lambda each: each.unsupported or each.ignored or each.name
+    ):
+        fields = list(same)
+        first, inner = fields[0], _innermost(fields[0].type)
+        # In a long group, only the first name gets the path prefix.
+        before = path if len(fields) <= _SMALL else ""
+        others = (f"{before}{each.name}" for each in fields[1:])
+        names = ", ".join(f"`{each}`" for each in (f"{path}{first.name}", *others))
+        if isinstance(inner, Message) and inner.title not in parts and not first.unsupported:
+            kind = {ListOf: "list", MapOf: "map"}
+            is_short = _is_small(inner, parts) and len(inner.fields) <= _SHORT
+            more = _in_a_line(inner, parts) if is_short else inner.description
+            text = ". ".join(filter(None, (_meaning(first), more.removesuffix("."))))
+            yield table_row(names, kind.get(type(first.type), "object"), text)
+            if not is_short:
+                yield from _rows(inner, f"{path}{first.name}.", parts)
+        else:
+            yield table_row(names, _type(first, parts), _meaning(first))
+
+
+def _in_a_line(message: Message, parts: Mapping[str, Message]) -> str:
+    fields = []
+    for each in message.fields:
+        summary = f"`{each.name}` ({_type(each, parts)}{', required' if each.required else ''})"
+        meaning = _meaning(replace(each, required=False))
+        fields.append(f"{summary}: {meaning}" if meaning else summary)
+    return f"{message.description} {'. '.join(fields)}".lstrip()
+
+
+def _innermost(of: FieldType) -> FieldType:
+    while isinstance(of, ListOf | MapOf):
+        of = of.of
+    return of
+
+
+def _type(row: Field, parts: Mapping[str, Message]) -> str:
+    if row.unsupported or row.ignored:
+        return ""
+    inner = _innermost(row.type)
+    if not isinstance(inner, Message):
+        return row.type.title
+    anchor = "common-types" if _is_small(inner, parts) else inner.title.lower()
+    link = f"[{inner.title}](#{anchor})"
+    if isinstance(row.type, MapOf):
+        return f"map of {row.type.keys} to {link}"
+    return f"list of {link}" if isinstance(row.type, ListOf) else link
+
+
+def _meaning(row: Field) -> str:
+    if row.unsupported:
+        return f"unsupported: {row.unsupported}"
+    if row.ignored:
+        return f"ignored: {row.ignored}"
+    if row.replaced_by:
+        return f"deprecated; use `{row.replaced_by}`"
+    words = _innermost(row.type)
+    unsupported = words.unsupported if isinstance(words, Scalar) else {}
+    text = f"{row.description} (required)".lstrip() if row.required else row.description
+    return "; ".join(
+        (text, *(f"`{word}` is unsupported: {why}" for word, why in unsupported.items()))
+    )
+
+
+# ---- limitations by client type -----------------------------------------------------------------
+
+
+def limitations(kinds: Iterable[Kind]) -> Iterator[str]:
+    """Yields the rows for fields that some clients do not support. Fields with the same limitations
+    share a row. Subset and port policies are omitted because they behave like host policies."""
+    for kind in kinds:
+        effects: dict[str, dict[ClientType, str]] = {}
+        for target in ClientType:
+            if text := UNSUPPORTED_KINDS[target].get(kind):
+                effects.setdefault("all fields", {})[target] = text
+            for path, effect in UNSUPPORTED_FIELDS[target].get(kind, {}).items():
+                if "subsets." not in path and "portLevelSettings." not in path:
+                    for field, text in _unsupported_field(path, effect):
+                        effects.setdefault(field, {})[target] = text
+        together: dict[tuple[str, ...], list[str]] = {}
+        for field, by_client in effects.items():
+            together.setdefault(tuple(by_client.get(each, "") for each in ClientType), []).append(
+                field
+            )
+        for cells, fields in together.items():
+            yield table_row(f"{kind}: {', '.join(fields)}", *cells)
+
+
+def _unsupported_field(path: str, effect: str | Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    if isinstance(effect, str):
+        yield f"`{path}`", effect
+    else:
+        yield from ((f"`{path}: {value}`", text) for value, text in effect.items())
+
+
+def table_row(*cells: str) -> str:
+    """Formats a Markdown table row."""
+    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+
+
+def main(arguments: list[str]) -> None:
+    """Writes the page to a file."""
+    Path(arguments[0]).write_text(markdown(), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

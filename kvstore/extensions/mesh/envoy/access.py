@@ -1,0 +1,390 @@
+"""Translates AuthorizationPolicies into Envoy RBAC rules.
+
+`InboundPolicies` collects the authorization and JWT policies for one port. The sidecar evaluates
+CUSTOM policies first, then AUDIT, DENY and ALLOW, so an ALLOW policy cannot override a DENY policy.
+
+A CUSTOM rule acts as DENY if its authorizer cannot be called, because the provider is unknown or
+the server is proxyless gRPC.
+
+Rules fail closed when HTTP or JWT attributes are unavailable: an ALLOW rule that needs them matches
+nothing, and a DENY rule applies without them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from envoy.config.listener.v3.listener_components_pb2 import Filter
+from envoy.config.rbac.v3.rbac_pb2 import RBAC, Permission, Policy, Principal
+from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
+from envoy.extensions.filters.network.rbac.v3 import rbac_pb2 as stream_rules
+from envoy.type.matcher.v3.path_pb2 import PathMatcher
+
+from kvstore.extensions.mesh.access import (
+    Action,
+    AuthorizationPolicy,
+    AuthorizationRule,
+    Condition,
+    Operation,
+    Source,
+)
+from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.envoy import principals
+from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, unchecked
+from kvstore.extensions.mesh.envoy.filters import PATH_OPTIONS
+from kvstore.extensions.mesh.envoy.matching import header_match, text_match
+from kvstore.extensions.mesh.envoy.messages import Message, packed
+from kvstore.extensions.mesh.envoy.node_metadata import Inbound
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext
+from kvstore.extensions.mesh.envoy.tokens import authentication
+from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.path_normalization import (
+    PathNormalization,
+    ambiguous_requests,
+    path_scopes,
+)
+from kvstore.extensions.mesh.precedence import (
+    authorization_policies_of,
+    jwt_rules_of,
+    request_authentications_of,
+)
+from kvstore.extensions.mesh.settings import Authorizer
+from kvstore.model.names import ServiceName
+
+__all__ = (
+    "InboundPolicies",
+    "NORMALIZE_PATHS",
+    "DRY_RUN_PREFIX",
+    "RbacRules",
+    "connection_rules",
+    "matches_on_paths",
+    "rules_of",
+)
+
+_ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}
+"""The actions in evaluation order."""
+_REQUEST: Final = "request."
+_TOKEN: Final = "request.auth."
+"""Prefixes of the condition keys that need HTTP or JWT attributes."""
+
+
+class RbacRules:
+    """The enforced and dry-run rules with one action."""
+
+    def __init__(self, action: Action) -> None:
+        self.action = action
+        self.enforced: RBAC | None = None
+        self.dry_run: RBAC | None = None
+
+    def of(self, is_dry_run: bool) -> RBAC:
+        """Returns the dry-run or enforced rule set, creating it if necessary."""
+        if is_dry_run:
+            if self.dry_run is None:
+                self.dry_run = RBAC(action=_ACTIONS[self.action])
+            return self.dry_run
+        if self.enforced is None:
+            self.enforced = RBAC(action=_ACTIONS[self.action])
+        return self.enforced
+
+
+def rules_of(
+    documents: Iterable[Document[AuthorizationPolicy]],
+    inbound: Inbound,
+    *,
+    sees_requests: bool = True,
+    sees_tokens: bool = True,
+    denied: Mapping[str, Policy] = {},
+) -> list[RbacRules]:
+    """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
+    rules by name."""
+    by_action = {action: RbacRules(action) for action in _ACTIONS}
+    for name, policy in denied.items():
+        by_action[Action.DENY].of(is_dry_run=False).policies[name].CopyFrom(policy)
+    for each in documents:
+        is_custom = each.spec.action is Action.CUSTOM
+        rbac = by_action[Action.DENY if is_custom else each.spec.action].of(each.spec.dry_run)
+        for at, rule in enumerate(each.spec.rules):
+            seen = _evaluable(rule, sees_requests, sees_requests and sees_tokens)
+            if seen == rule or each.spec.action is not Action.ALLOW:
+                name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
+                rbac.policies[name].CopyFrom(_policy(seen, inbound, each.name.namespace))
+    return [each for each in by_action.values() if each.enforced or each.dry_run]
+
+
+def matches_on_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
+    """Returns whether any rule matches on paths, in which case paths must be normalized."""
+    return any(
+        operation.paths or operation.not_paths
+        for each in documents
+        for rule in each.spec.rules
+        for operation in rule.operations
+    )
+
+
+# ---- individual rules ---------------------------------------------------------------------------
+
+
+def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy:
+    of_permissions = [each for each in rule.conditions if each.key in _OF_REQUESTS]
+    of_principals = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
+    extra_permissions = list(_permissions(of_permissions, inbound))
+    extra_principals = list(_callers(of_principals, namespace))
+    return Policy(
+        permissions=[
+            _every([*_operation(each, inbound), *extra_permissions])
+            for each in rule.operations or (Operation(),)
+        ],
+        principals=[
+            principals.every([*principals.fields(each), *extra_principals])
+            for each in rule.sources or (Source(),)
+        ],
+    )
+
+
+def _evaluable(
+    rule: AuthorizationRule, sees_requests: bool, sees_tokens: bool
+) -> AuthorizationRule:
+    """Returns the rule without the conditions that the sidecar cannot evaluate."""
+    if not sees_tokens:
+        sources = (
+            replace(each, request_principals=(), not_request_principals=()) for each in rule.sources
+        )
+        conditions = (each for each in rule.conditions if not each.key.startswith(_TOKEN))
+        rule = replace(rule, sources=tuple(sources), conditions=tuple(conditions))
+    if not sees_requests:
+        ports = (Operation(ports=each.ports, not_ports=each.not_ports) for each in rule.operations)
+        conditions = (each for each in rule.conditions if not each.key.startswith(_REQUEST))
+        rule = replace(rule, operations=tuple(ports), conditions=tuple(conditions))
+    return rule
+
+
+# ---- permissions --------------------------------------------------------------------------------
+
+
+def _every(found: Sequence[Permission]) -> Permission:
+    if not found:
+        return Permission(any=True)
+    return found[0] if len(found) == 1 else Permission(and_rules=Permission.Set(rules=found))
+
+
+def _one_of(found: Sequence[Permission]) -> Permission:
+    return found[0] if len(found) == 1 else Permission(or_rules=Permission.Set(rules=found))
+
+
+def _with_negation(
+    included: Sequence[Permission], excluded: Sequence[Permission]
+) -> Iterator[Permission]:
+    if included:
+        yield _one_of(included)
+    if excluded:
+        yield Permission(not_rule=_one_of(excluded))
+
+
+def _operation(found: Operation, inbound: Inbound) -> Iterator[Permission]:
+    yield from _with_negation(
+        [_header(":authority", each, ignore_case=True) for each in found.hosts],
+        [_header(":authority", each, ignore_case=True) for each in found.not_hosts],
+    )
+    yield from _with_negation(
+        [_port(each, inbound) for each in found.ports],
+        [_port(each, inbound) for each in found.not_ports],
+    )
+    yield from _with_negation(
+        [_header(":method", each) for each in found.methods],
+        [_header(":method", each) for each in found.not_methods],
+    )
+    yield from _with_negation(list(map(_path, found.paths)), list(map(_path, found.not_paths)))
+
+
+def _header(name: str, found: StringMatch, *, ignore_case: bool = False) -> Permission:
+    matcher = header_match(name, found)
+    if ignore_case and found.how is not Match.PRESENT:
+        matcher.string_match.ignore_case = True
+    return Permission(header=matcher)
+
+
+def _port(number: int, inbound: Inbound) -> Permission:
+    """Evaluates a port condition at translation time. A rule may name the port that callers use or
+    the one that the application listens on. The sidecar's port does not match, because another
+    application may use that number."""
+    is_match = number in (inbound.port, inbound.to.port)
+    return Permission(any=True) if is_match else Permission(not_rule=Permission(any=True))
+
+
+def _path(found: StringMatch) -> Permission:
+    return Permission(url_path=PathMatcher(path=text_match(found)))
+
+
+# ---- when conditions ----------------------------------------------------------------------------
+
+_OF_REQUESTS: Final = ("request.headers", "destination.ip", "destination.port", "connection.sni")
+"""Condition keys that become RBAC permissions. The others become principals."""
+
+
+def _permissions(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]:
+    for key, names, included, excluded in found:
+        make: Callable[[StringMatch], Permission]
+        match key:
+            case "request.headers":
+                make = partial(_header, names[0])
+            case "destination.ip":
+                make = _destination
+            case "destination.port":
+                make = partial(_port_like, inbound)
+            case _:
+                make = _server_name
+        yield from _with_negation(list(map(make, included)), list(map(make, excluded)))
+
+
+def _destination(value: StringMatch) -> Permission:
+    return Permission(destination_ip=principals.network(value.text))
+
+
+def _port_like(inbound: Inbound, value: StringMatch) -> Permission:
+    return _port(int(value.text), inbound)
+
+
+def _server_name(value: StringMatch) -> Permission:
+    return Permission(requested_server_name=text_match(value))
+
+
+def _callers(found: Iterable[Condition], namespace: str) -> Iterator[Principal]:
+    for each in found:
+        if included := [_caller(each, value, namespace) for value in each.values]:
+            yield principals.one_of(included)
+        if excluded := [_caller(each, value, namespace) for value in each.not_values]:
+            yield principals.none_of(excluded)
+
+
+def _caller(condition: Condition, value: StringMatch, namespace: str) -> Principal:
+    match condition.key:
+        case "source.ip":
+            return Principal(direct_remote_ip=principals.network(value.text))
+        case "remote.ip":
+            return Principal(remote_ip=principals.network(value.text))
+        case "source.namespace":
+            return principals.namespace(value)
+        case "source.principal":
+            return principals.peer(value)
+        case "source.trustDomain":
+            return principals.trust_domain(value)
+        case "source.serviceAccount":
+            return principals.account_like(value, namespace)
+        case "request.auth.claims":
+            return principals.claim(condition.names, value)
+        case "request.auth.audiences":
+            return principals.claim(("aud",), value)
+        case "request.auth.presenter":
+            return principals.claim(("azp",), value)
+        case _:
+            return principals.request_principal(value)
+
+
+NORMALIZE_PATHS: Final = PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
+"""Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
+_PLAINTEXT: Final = Policy(
+    permissions=[Permission(any=True)],
+    principals=[principals.none_of([principals.WITH_CERTIFICATE])],
+)
+"""Matches callers without a certificate, which may have connected before mutual TLS became
+required."""
+DRY_RUN_PREFIX: Final = "trial_"
+"""The stat prefix of dry-run policies."""
+
+
+class InboundPolicies:
+    """The authorization and JWT policies for one inbound port of a proxy."""
+
+    def __init__(self, context: TranslationContext, inbound: Inbound) -> None:
+        self._context = context
+        self._inbound = inbound
+        self._ports = (inbound.port, inbound.to.port)
+        self._normalization = context.push.policies.settings.path_normalization
+        self._documents = authorization_policies_of(
+            context.push.policies, context.client.namespace, context.caller.labels
+        )
+        for each in self._documents:
+            context.depend_on(each)
+
+    def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
+        """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
+        certificate."""
+        denied = {}
+        if is_strict:
+            denied["plain"] = _PLAINTEXT
+        specs = (each.spec for each in self._documents if sees_requests)
+        for at, rule in enumerate(ambiguous_requests(specs, self._ports, self._normalization)):
+            denied[f"ambiguous-path[{at}]"] = _policy(rule, self._inbound, "")
+        if sees_requests:
+            denied.update(unchecked(self.external_checks(sees_requests=True)))
+        documents = [each for each in self._documents if not self._authorizer(each, sees_requests)]
+        return rules_of(documents, self._inbound, sees_requests=sees_requests, denied=denied)
+
+    def external_checks(self, *, sees_requests: bool) -> list[ExternalCheck]:
+        """Returns the external authorization checks that run before the RBAC rules."""
+        by_provider: dict[str, tuple[Authorizer, list[Document[AuthorizationPolicy]]]] = {}
+        for each in self._documents:
+            if found := self._authorizer(each, sees_requests):
+                by_provider.setdefault(each.spec.provider, (found, []))[1].append(each)
+        client = self._context.client
+        own = ServiceName(client.namespace, client.service)
+        external_checks = []
+        for name, (found, documents) in sorted(by_provider.items()):
+            # Requests to an authorizer cannot be checked by that same authorizer.
+            if found.service.service != own:
+                (rules,) = rules_of(documents, self._inbound, sees_requests=sees_requests)
+                external_checks.append(ExternalCheck(name, found, rules.of(is_dry_run=False)))
+        return external_checks
+
+    def _authorizer(
+        self, document: Document[AuthorizationPolicy], sees_requests: bool
+    ) -> Authorizer | None:
+        """Returns the authorizer that a policy calls, or None if it has none or cannot call it."""
+        spec = document.spec
+        settings = self._context.push.policies.settings_document
+        if spec.action is not Action.CUSTOM or spec.dry_run or settings is None:
+            return None
+        self._context.depend_on(settings)
+        return settings.spec.authorizer(spec.provider, is_http=sees_requests)
+
+    @property
+    def paths(self) -> Mapping[str, Message]:
+        """A sidecar's connection manager options for path normalization."""
+        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._documents):
+            return NORMALIZE_PATHS
+        return PATH_OPTIONS[self._normalization]
+
+    @property
+    def path_scopes(self) -> Iterable[AuthorizationRule]:
+        """The hosts for which a rule depends on the path."""
+        return path_scopes((each.spec for each in self._documents), self._ports)
+
+    def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
+        """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
+        context = self._context
+        documents = request_authentications_of(
+            context.push.policies, context.client.namespace, context.caller.labels
+        )
+        for each in documents:
+            context.depend_on(each)
+        rules = jwt_rules_of(
+            context.push.policies, context.client.namespace, context.caller.labels, self._ports
+        )
+        found = authentication(
+            rules.common, rules.by_host, agent_fetches=context.client.fetches_keys
+        )
+        return found or (None, [])
+
+
+def connection_rules(rules: RbacRules) -> Filter:
+    """Builds the network RBAC filter for a TCP port."""
+    config = stream_rules.RBAC(
+        stat_prefix=f"{rules.action.lower()}_",
+        rules=rules.enforced,
+        shadow_rules=rules.dry_run,
+        shadow_rules_stat_prefix=DRY_RUN_PREFIX if rules.dry_run else "",
+    )
+    return Filter(name="envoy.filters.network.rbac", typed_config=packed(config))

@@ -1,0 +1,242 @@
+"""Builds a gateway's listeners and their filter chains.
+
+A port has a default filter chain for clients that send no SNI, and one chain per server that
+terminates or passes through TLS, matched on that server's hosts. If two Gateways claim the same
+host, the older one wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from envoy.config.core.v3.address_pb2 import Address as WireAddress
+from envoy.config.core.v3.base_pb2 import TrafficDirection, TransportSocket
+from envoy.config.listener.v3.listener_components_pb2 import (
+    Filter,
+    FilterChain,
+    FilterChainMatch,
+    ListenerFilter,
+)
+from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
+from envoy.extensions.filters.listener.proxy_protocol.v3.proxy_protocol_pb2 import ProxyProtocol
+from envoy.extensions.filters.listener.tls_inspector.v3.tls_inspector_pb2 import TlsInspector
+
+from kvstore.extensions.mesh.envoy.access import connection_rules
+from kvstore.extensions.mesh.envoy.authorizers import network_authz_filters
+from kvstore.extensions.mesh.envoy.filters import PATH_OPTIONS, outbound_filters
+from kvstore.extensions.mesh.envoy.gateway.access import policies_of, request_rules_of
+from kvstore.extensions.mesh.envoy.gateway.client_certificates import ClientCertificates
+from kvstore.extensions.mesh.envoy.gateway.filters import gateway_manager
+from kvstore.extensions.mesh.envoy.gateway.key_in_url import key_from_url
+from kvstore.extensions.mesh.envoy.gateway.paths import path_filter
+from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort
+from kvstore.extensions.mesh.envoy.gateway.routes import services_of
+from kvstore.extensions.mesh.envoy.gateway.security import security_filters
+from kvstore.extensions.mesh.envoy.gateway.tls import downstream_tls
+from kvstore.extensions.mesh.envoy.gateway.udp import datagram_listener
+from kvstore.extensions.mesh.envoy.handshake_authorization import allowed_identities
+from kvstore.extensions.mesh.envoy.listeners import TcpChainBuilder, after_providers
+from kvstore.extensions.mesh.envoy.messages import packed, socket_address
+from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext
+from kvstore.extensions.mesh.envoy.request_rules import mark
+from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.envoy.tls import downstream_mutual_tls
+from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
+from kvstore.extensions.mesh.names import covers
+from kvstore.extensions.mesh.precedence import hosts_of
+from kvstore.extensions.mesh.protocols import sends_greeting
+from kvstore.extensions.mesh.routing import Target
+
+__all__ = ("gateway_listener",)
+
+_HTTP: Final = ("h2", "http/1.1")
+"""The ALPN protocols offered to clients."""
+_OWN: Final = ServerTls(mode=ServerTlsMode.SIMPLE)
+
+
+def gateway_listener(
+    context: TranslationContext, gateway_port: GatewayPort
+) -> tuple[Listener | None, list[Reference]]:
+    """Builds a port's listener and returns its dependencies. The listener is None if it would serve
+    nothing."""
+    if gateway_port.is_udp:
+        return datagram_listener(context, gateway_port)
+    chains = _Chains(context, gateway_port)
+    named = list(chains.by_name())
+    default_chain = chains.default()
+    if default_chain is None and not named:
+        return None, []
+    first, *others = map(socket_address, gateway_port.at)
+    if gateway_port.socket_file:
+        first = WireAddress(pipe={"path": gateway_port.socket_file})
+    listener = Listener(
+        name=gateway_port.name,
+        address=first,
+        additional_addresses=[AdditionalAddress(address=each) for each in others],
+        traffic_direction=TrafficDirection.INBOUND,
+        filter_chains=named,
+        default_filter_chain=default_chain,
+    )
+    settings = context.client.gateway
+    if settings and settings.takes_proxy_protocol and not gateway_port.socket_file:
+        listener.listener_filters.append(
+            ListenerFilter(
+                name="envoy.filters.listener.proxy_protocol", typed_config=packed(ProxyProtocol())
+            )
+        )
+    if named:
+        listener.listener_filters.append(
+            ListenerFilter(
+                name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
+            )
+        )
+    if not context.client.reads_reports:
+        mark(listener, request_rules_of(context, gateway_port, gateway_port.name))
+    return listener, chains.dependencies()
+
+
+class _Chains:
+    """The filter chains of one listener."""
+
+    def __init__(self, context: TranslationContext, gateway_port: GatewayPort) -> None:
+        self._context = context
+        self._port = gateway_port
+        self._policies = policies_of(context, gateway_port)
+        _, self._key_servers = self._policies.tokens()
+        self._streams = TcpChainBuilder(context, gateway_port.name, gateway_port.called)
+        self._certificates = ClientCertificates(context.push.policies)
+        self._tables: dict[str, None] = {}
+        self._taken: set[str] = set()
+
+    def dependencies(self) -> list[Reference]:
+        """Returns the clusters and route configurations that the chains refer to."""
+        clusters = [*self._key_servers] if self._tables else []
+        clusters += (*self._streams.clusters, *self._certificates.clusters)
+        return [
+            *(Reference(ResourceType.CLUSTER, name) for name in clusters),
+            *(Reference(ResourceType.ROUTES, name) for name in self._tables),
+        ]
+
+    def by_name(self) -> Iterator[FilterChain]:
+        """Builds the chains that match on SNI."""
+        for each in self._port.servers:
+            if each.decrypts:
+                if socket := self._decrypting(each):
+                    for names, filters in self._filters_by_host(each):
+                        yield from self._chain(names, filters, socket)
+            elif each.server.protocol.is_encrypted:
+                yield from self._passthrough(each)
+        own, settings = self._port.own, self._context.client.gateway
+        if own and own.is_secure and settings:
+            fixed = f"*.{settings.suffix}"
+            if any(covers(taken, fixed) for taken in self._taken):
+                # Otherwise a wildcard server would also capture the built-in host names.
+                yield from self._chain([fixed], *self._own(own))
+
+    def default(self) -> FilterChain | None:
+        """Builds the default chain."""
+        servers = self._port.servers
+        if self._port.own:
+            filters, socket = self._own(self._port.own)
+            return FilterChain(filters=filters, transport_socket=socket)
+        # The oldest Gateway determines whether the port is HTTP or TCP.
+        for each in servers:
+            if not each.server.protocol.is_encrypted:
+                for _, filters in self._filters_by_host(each):
+                    return FilterChain(filters=filters)
+        return None
+
+    def _chain(
+        self, names: Iterable[str], filters: Iterable[Filter], socket: TransportSocket | None
+    ) -> Iterator[FilterChain]:
+        """Builds a chain for the names that are not yet taken, because Envoy rejects a listener
+        with a duplicate name."""
+        free = [name for name in dict.fromkeys(names) if name not in self._taken]
+        if free:
+            self._taken.update(free)
+            match = FilterChainMatch(
+                transport_protocol="tls", server_names=() if "*" in free else free
+            )
+            yield FilterChain(filter_chain_match=match, filters=filters, transport_socket=socket)
+
+    # ---- TLS -----------------------------------------------------------------------------------
+
+    def _own(self, own: ListenAddress) -> tuple[list[Filter], TransportSocket | None]:
+        """Returns the filters and transport socket for a `--listen` address."""
+        socket = downstream_tls(_OWN, own, _HTTP) if own.is_secure else None
+        return [self._manager(self._port.name)], socket
+
+    def _decrypting(self, served: BoundServer) -> TransportSocket | None:
+        tls, client = served.server.tls, self._context.client
+        assert tls is not None
+        if tls.mode is ServerTlsMode.ISTIO_MUTUAL:
+            any_identity = allowed_identities((), *self._context.push.policies.domains)
+            return downstream_mutual_tls(client.identity, any_identity) if client.identity else None
+        assert client.gateway is not None
+        addresses = (self._port.own, *client.gateway.listen)
+        own = next((each for each in addresses if each and each.is_secure), None)
+        protocols = _HTTP if served.is_http else ()
+        namespace = served.gateway.name.namespace if client.secrets else ""
+        return downstream_tls(
+            tls, own, protocols, client.credentials, client.gateway.files, namespace
+        )
+
+    # ---- filters -------------------------------------------------------------------------------
+
+    def _hosts(self, served: BoundServer) -> list[str]:
+        return [host.name for host in served.server.hosts]
+
+    def _filters_by_host(self, served: BoundServer) -> Iterator[tuple[list[str], list[Filter]]]:
+        """Yields a server's hosts with their network filters. A TCP server without a route yields
+        nothing."""
+        if served.is_http:
+            yield self._hosts(served), [self._manager(self._port.table_of(served))]
+            return
+        for document, routes in services_of(self._context, served):
+            if routes.tcp:
+                greets = sends_greeting(served.server.port_name, served.server.port)
+                filters = self._connections(routes.tcp[0].route, is_server_first=greets)
+                self._certificates.add_to_proxy(document, filters[-1])
+                yield hosts_of(served.server, document), filters
+
+    def _passthrough(self, served: BoundServer) -> Iterator[FilterChain]:
+        """Builds the chains for TLS passthrough."""
+        hosts = self._hosts(served)
+        for _, routes in services_of(self._context, served):
+            for route in routes.tls:
+                names = [name for match in route.match for name in match.sni_hosts]
+                overlapping = [
+                    name if covers(host, name) else host
+                    for name in names
+                    for host in hosts
+                    if covers(host, name) or covers(name, host)
+                ]
+                filters = self._connections(route.route, is_server_first=False)
+                yield from self._chain(overlapping, filters, None)
+
+    def _connections(self, targets: tuple[Target, ...], *, is_server_first: bool) -> list[Filter]:
+        """Builds the filters that authorize TCP connections and forward them to these targets."""
+        checks = self._policies.external_checks(sees_requests=False)
+        self._streams.clusters.update(dict.fromkeys(each.cluster for each in checks))
+        *before, proxy = self._streams.filters(targets)
+        return [
+            *network_authz_filters(checks),
+            *map(connection_rules, self._policies.rules(sees_requests=False)),
+            *before,
+            proxy if is_server_first else after_providers(proxy, checks),
+        ]
+
+    def _manager(self, table: str) -> Filter:
+        """Builds the HTTP connection manager."""
+        client = self._context.client
+        assert client.gateway is not None
+        self._tables[table] = None
+        web, stats, fault, cors = outbound_filters()
+        checks = security_filters(self._policies, client.gateway)
+        filters = [path_filter(), key_from_url(), web, stats, cors, *checks, fault]
+        path_options = PATH_OPTIONS[self._context.push.policies.settings.path_normalization]
+        settings = replace(client.gateway, trusted_hops=self._context.trusted_hops)
+        return gateway_manager(replace(client, gateway=settings), table, filters, path_options)

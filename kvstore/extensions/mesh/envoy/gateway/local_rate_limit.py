@@ -1,0 +1,119 @@
+"""Rate limits for clients without an API key, in total or per address.
+
+Each gateway counts independently, in Envoy token buckets shared by its worker threads. The routes
+of one resource share buckets, so they are defined on the route configuration, and each route
+selects the ones that apply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from envoy.config.core.v3.base_pb2 import RuntimeFractionalPercent
+from envoy.config.route.v3.route_components_pb2 import RateLimit, Route
+from envoy.config.route.v3.route_pb2 import RouteConfiguration
+from envoy.extensions.common.ratelimit.v3.ratelimit_pb2 import (
+    LocalRateLimitDescriptor,
+    RateLimitDescriptor,
+)
+from envoy.extensions.filters.http.local_ratelimit.v3.local_rate_limit_pb2 import LocalRateLimit
+from envoy.extensions.filters.network.http_connection_manager.v3 import (
+    http_connection_manager_pb2 as http,
+)
+from envoy.type.v3.percent_pb2 import FractionalPercent
+from envoy.type.v3.token_bucket_pb2 import TokenBucket
+
+from kvstore.extensions.mesh.envoy.filters import http_filter
+from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
+from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
+from kvstore.extensions.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
+from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.routing import VirtualService
+
+__all__ = ("add_rate_limits", "add_token_buckets", "rate_limit_filter")
+
+_FILTER: Final = "envoy.filters.http.local_ratelimit"
+_ALL, _EACH = "document", "document_by_address"
+_ADDRESS: Final = "masked_remote_address"
+_ALWAYS: Final = RuntimeFractionalPercent(default_value=FractionalPercent(numerator=100))
+_MANY: Final = 2**32 - 1
+_SECOND_MS: Final = 1_000
+
+
+def rate_limit_filter() -> http.HttpFilter:
+    """Builds the rate limit filter. It is disabled unless a route configuration has limits."""
+    found = http_filter("local_ratelimit", LocalRateLimit(stat_prefix="visitors"))
+    found.disabled = True
+    return found
+
+
+def add_rate_limits(
+    route: Route, document: Document[VirtualService], notes: GatewayAnnotations
+) -> None:
+    """Adds rate limit actions to a route that requires no API key."""
+    for key, _ in _limits(notes):
+        name = {"descriptor_key": key, "descriptor_value": _owner(document, notes)}
+        actions = [RateLimit.Action(generic_key=name)]
+        if key == _EACH:
+            actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
+        route.route.rate_limits.add(actions=actions)
+
+
+def _limits(notes: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
+    if notes.limit:
+        yield _ALL, notes.limit
+    if notes.limit_by_address:
+        yield _EACH, notes.limit_by_address
+
+
+def _owner(document: Document[VirtualService], notes: GatewayAnnotations) -> str:
+    return notes.owner or document.key.decode()
+
+
+def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
+    """Returns the address mask for one client. An IPv6 client typically has a whole /64."""
+    return RateLimit.Action.MaskedRemoteAddress(
+        v4_prefix_mask_len=number(32), v6_prefix_mask_len=number(64)
+    )
+
+
+def add_token_buckets(
+    table: RouteConfiguration, documents: Iterable[Document[VirtualService]]
+) -> None:
+    """Adds the token buckets of all resources to a route configuration."""
+    # Envoy rejects duplicate descriptors.
+    buckets = {
+        (key, _owner(document, notes)): rate
+        for document in documents
+        for notes in (document.spec.notes, *(route.notes for route in document.spec.http))
+        if notes
+        for key, rate in _limits(notes)
+    }
+    if buckets:
+        config = LocalRateLimit(
+            stat_prefix="visitors",
+            token_bucket=_bucket(Rate(_MANY, _SECOND_MS)),
+            always_consume_default_token_bucket=boolean(False),
+            filter_enabled=_ALWAYS,
+            filter_enforced=_ALWAYS,
+            descriptors=[_descriptor(*name, rate) for name, rate in sorted(buckets.items())],
+            max_dynamic_descriptors=number(RATE_LIMIT_ADDRESSES_MAX),
+        )
+        table.typed_per_filter_config[_FILTER].CopyFrom(packed(config))
+
+
+def _descriptor(key: str, name: str, rate: Rate) -> LocalRateLimitDescriptor:
+    entries = [RateLimitDescriptor.Entry(key=key, value=name)]
+    if key == _EACH:
+        # An entry without a value creates one bucket per address.
+        entries.append(RateLimitDescriptor.Entry(key=_ADDRESS))
+    return LocalRateLimitDescriptor(entries=entries, token_bucket=_bucket(rate))
+
+
+def _bucket(rate: Rate) -> TokenBucket:
+    return TokenBucket(
+        max_tokens=rate.most,
+        tokens_per_fill=number(rate.most),
+        fill_interval=duration(rate.length_ms),
+    )

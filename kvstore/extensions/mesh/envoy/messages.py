@@ -1,0 +1,91 @@
+"""Helpers for building Envoy's protobuf messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any as Message
+from typing import Final
+
+from envoy.config.core.v3.address_pb2 import Address as WireAddress
+from envoy.config.core.v3.address_pb2 import SocketAddress
+from envoy.config.core.v3.config_source_pb2 import (
+    AggregatedConfigSource,
+    ApiVersion,
+    ConfigSource,
+)
+from google.protobuf.any_pb2 import Any
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.struct_pb2 import Struct
+from google.protobuf.wrappers_pb2 import BoolValue, UInt32Value
+
+from kvstore.extensions.mesh.envoy.node_metadata import Address
+from kvstore.extensions.mesh.envoy.resources import Resource, ResourceType, resource
+
+__all__ = (
+    "ADS",
+    "Message",
+    "boolean",
+    "duration",
+    "embedded",
+    "finished",
+    "number",
+    "packed",
+    "socket_address",
+    "struct",
+)
+
+ADS: Final = ConfigSource(ads=AggregatedConfigSource(), resource_api_version=ApiVersion.V3)
+"""The config source for resources delivered on the same ADS stream."""
+_LENGTH_DELIMITED: Final = 2
+"""The protobuf wire type of strings and messages. With a field number up to 15, the tag is one
+byte."""
+
+
+def packed(message: Message) -> Any:
+    """Packs a message into an `Any`."""
+    found = Any()
+    found.Pack(message, deterministic=True)
+    return found
+
+
+def finished(kind: ResourceType, name: str, message: Message) -> Resource:
+    """Serializes a message into a resource."""
+    return resource(kind, name, message.SerializeToString(deterministic=True))
+
+
+def duration(ms: int) -> Duration:
+    """Converts milliseconds to a `Duration`."""
+    return Duration(seconds=ms // 1_000, nanos=ms % 1_000 * 1_000_000)
+
+
+def number(value: int) -> UInt32Value:
+    """Wraps an integer in a `UInt32Value`."""
+    return UInt32Value(value=value)
+
+
+def boolean(value: bool) -> BoolValue:
+    """Wraps a boolean in a `BoolValue`."""
+    return BoolValue(value=value)
+
+
+def struct(fields: Mapping[str, str]) -> Struct:
+    """Converts a string mapping to a `Struct`."""
+    found = Struct()
+    found.update(fields)
+    return found
+
+
+def socket_address(address: Address) -> WireAddress:
+    """Converts an address to Envoy's `Address`."""
+    return WireAddress(socket_address=SocketAddress(address=address.ip, port_value=address.port))
+
+
+def embedded(field_number: int, body: bytes) -> bytes:
+    """Wraps a serialized message as a field of its parent, which avoids serializing it again."""
+    length = len(body)
+    head = bytearray(((field_number << 3) | _LENGTH_DELIMITED,))
+    while length > 0x7F:
+        head.append(length & 0x7F | 0x80)
+        length >>= 7
+    head.append(length)
+    return bytes(head) + body

@@ -1,0 +1,215 @@
+"""Translates the sources of authorization rules into Envoy RBAC principals.
+
+A mesh identity is `spiffe://DOMAIN/ns/NAMESPACE/sa/SERVICE`. A caller without a certificate has no
+identity and matches no identity rule.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from ipaddress import ip_network
+from typing import Final, TypeVar
+
+from envoy.config.core.v3.address_pb2 import CidrRange
+from envoy.config.rbac.v3.rbac_pb2 import Principal, SourcedMetadata
+from envoy.config.route.v3.route_components_pb2 import HeaderMatcher
+from envoy.type.matcher.v3.metadata_pb2 import MetadataMatcher
+from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
+from envoy.type.matcher.v3.string_pb2 import StringMatcher
+from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
+
+from kvstore.extensions.mesh.access import Source
+from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.envoy.matching import text_match
+from kvstore.extensions.mesh.envoy.messages import number
+from kvstore.model.names import ServiceName
+
+__all__ = (
+    "TOKEN_FILTER",
+    "TOKEN_PAYLOAD",
+    "WITH_CERTIFICATE",
+    "account",
+    "account_like",
+    "claim",
+    "every",
+    "fields",
+    "namespace",
+    "network",
+    "none_of",
+    "one_of",
+    "peer",
+    "request_principal",
+    "trust_domain",
+)
+
+_SPIFFE: Final = "spiffe://"
+TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"
+TOKEN_PAYLOAD: Final = "payload"
+"""The metadata key under which the JWT filter stores the token's payload."""
+WITH_CERTIFICATE: Final = Principal(
+    header=HeaderMatcher(name="x-forwarded-client-cert", present_match=True)
+)
+"""Matches any caller that presented a certificate. Envoy sets this header and strips
+client-supplied values."""
+ValueT = TypeVar("ValueT")
+_ANY: Final = StringMatch(Match.PRESENT)
+
+
+# ---- combinators --------------------------------------------------------------------------------
+
+
+def every(found: Sequence[Principal]) -> Principal:
+    """Returns the conjunction of principals. An empty list matches every caller."""
+    if not found:
+        return Principal(any=True)
+    return found[0] if len(found) == 1 else Principal(and_ids=Principal.Set(ids=found))
+
+
+def one_of(found: Sequence[Principal]) -> Principal:
+    """Returns the disjunction of principals."""
+    return found[0] if len(found) == 1 else Principal(or_ids=Principal.Set(ids=found))
+
+
+def none_of(found: Sequence[Principal]) -> Principal:
+    """Returns a principal that matches if none of these does."""
+    return Principal(not_id=one_of(found))
+
+
+# ---- sources ------------------------------------------------------------------------------------
+
+
+def fields(found: Source) -> Iterator[Principal]:
+    """Yields one principal for each set field of a source. All of them must match."""
+    yield from _with_negation(found.principals, found.not_principals, peer)
+    yield from _with_negation(
+        found.request_principals, found.not_request_principals, request_principal
+    )
+    yield from _with_negation(found.namespaces, found.not_namespaces, namespace)
+    yield from _with_negation(found.service_accounts, found.not_service_accounts, account)
+    yield from _with_negation(found.trust_domains, found.not_trust_domains, trust_domain)
+    yield from _with_negation(
+        found.ip_blocks,
+        found.not_ip_blocks,
+        lambda block: Principal(direct_remote_ip=network(block)),
+    )
+    yield from _with_negation(
+        found.remote_ip_blocks,
+        found.not_remote_ip_blocks,
+        lambda block: Principal(remote_ip=network(block)),
+    )
+
+
+def _with_negation(
+    included: Iterable[ValueT], excluded: Iterable[ValueT], make: Callable[[ValueT], Principal]
+) -> Iterator[Principal]:
+    if values := [make(each) for each in included]:
+        yield one_of(values)
+    if values := [make(each) for each in excluded]:
+        yield none_of(values)
+
+
+def peer(found: StringMatch) -> Principal:
+    """Matches the identity in the caller's certificate."""
+    if found.how is Match.SUFFIX:
+        return _authenticated(text_match(found))
+    if found.how is Match.PRESENT:
+        found = StringMatch(Match.PREFIX)
+    return _authenticated(text_match(found, before=_SPIFFE))
+
+
+def namespace(found: StringMatch) -> Principal:
+    """Matches the caller's namespace."""
+    return _pattern(f"[^/]+/ns/{_part(found)}/sa/.+")
+
+
+def account(found: ServiceName) -> Principal:
+    """Matches the calling service."""
+    return _pattern(f"[^/]+/ns/{re.escape(found.namespace)}/sa/{re.escape(found.service)}")
+
+
+def account_like(found: StringMatch, own: str) -> Principal:
+    """Matches the calling service against `order` or `shop/order`, which may contain a wildcard."""
+    if found.how is Match.PRESENT:
+        return namespace(found)
+    space, slash, name = found.text.rpartition("/")
+    if slash and found.how is Match.SUFFIX:  # the wildcard belongs to the namespace
+        return _pattern(f"[^/]+/ns/{_part(StringMatch(found.how, space))}/sa/{re.escape(name)}")
+    space = re.escape(space if slash else own)
+    return _pattern(f"[^/]+/ns/{space}/sa/{_part(StringMatch(found.how, name))}")
+
+
+def trust_domain(found: StringMatch) -> Principal:
+    """Matches the caller's trust domain."""
+    return _pattern(f"{_part(found)}/.+")
+
+
+def network(block: str) -> CidrRange:
+    """Converts `10.0.0.0/8` or a single address to a `CidrRange`."""
+    found = ip_network(block, strict=False)
+    return CidrRange(address_prefix=str(found.network_address), prefix_len=number(found.prefixlen))
+
+
+def _part(found: StringMatch) -> str:
+    """Returns a regular expression for one segment of an identity."""
+    text = re.escape(found.text)
+    match found.how:
+        case Match.PREFIX:
+            return f"{text}[^/]*"
+        case Match.SUFFIX:
+            return f"[^/]*{text}"
+        case Match.PRESENT:
+            return "[^/]+"
+        case _:
+            return text
+
+
+def _pattern(rest: str) -> Principal:
+    return _authenticated(StringMatcher(safe_regex=RegexMatcher(regex=_SPIFFE + rest)))
+
+
+def _authenticated(name: StringMatcher) -> Principal:
+    return Principal(authenticated=Principal.Authenticated(principal_name=name))
+
+
+# ---- tokens -------------------------------------------------------------------------------------
+
+
+def request_principal(found: StringMatch) -> Principal:
+    """Matches the verified token's `issuer/subject`. Both may contain slashes, so every slash is
+    tried as the separator.
+
+    An exact value without a slash never matches.
+    """
+    how, text = found
+    if how is Match.PRESENT:
+        return _token(found, found)
+    # The wildcard may also cover the separator.
+    alternatives = [_token(found, _ANY)] if how is Match.PREFIX else []
+    alternatives += [_token(_ANY, found)] if how is Match.SUFFIX else []
+    inside = text.find("://") + 3 if "://" in text else 0
+    for at in (at for at, letter in enumerate(text) if letter == "/" and at >= inside):
+        issuer = _side(Match.SUFFIX if how is Match.SUFFIX else Match.EXACT, text[:at])
+        subject = _side(Match.PREFIX if how is Match.PREFIX else Match.EXACT, text[at + 1 :])
+        alternatives.append(_token(issuer, subject))
+    return one_of(alternatives) if alternatives else none_of([Principal(any=True)])
+
+
+def _side(how: Match, text: str) -> StringMatch:
+    return StringMatch(how, text) if text or how is Match.EXACT else _ANY
+
+
+def _token(issuer: StringMatch, subject: StringMatch) -> Principal:
+    return every([claim(("iss",), issuer), claim(("sub",), subject)])
+
+
+def claim(path: Sequence[str], found: StringMatch) -> Principal:
+    """Matches a claim of the verified token, which may be a string or a list of strings."""
+    text = ValueMatcher(string_match=text_match(found))
+    among = ValueMatcher(list_match=ListMatcher(one_of=text))
+    matcher = MetadataMatcher(
+        filter=TOKEN_FILTER,
+        path=[MetadataMatcher.PathSegment(key=key) for key in (TOKEN_PAYLOAD, *path)],
+        value=ValueMatcher(or_match=OrMatcher(value_matchers=[text, among])),
+    )
+    return Principal(sourced_metadata=SourcedMetadata(metadata_matcher=matcher))

@@ -1,0 +1,453 @@
+"""Builds individual xDS resources by name.
+
+It also determines which clients can share a resource. Most configuration treats all callers alike,
+so a resource is built once for all clients that differ only in attributes that no policy uses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+
+from kvstore.extensions.mesh.access import MutualTls
+from kvstore.extensions.mesh.envoy import clusters, listeners, routes, transparent_listener
+from kvstore.extensions.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
+from kvstore.extensions.mesh.envoy.egress import blocking_policy
+from kvstore.extensions.mesh.envoy.endpoints import assignment_of, subset_of
+from kvstore.extensions.mesh.envoy.gateway.client_certificates import split_cluster_name
+from kvstore.extensions.mesh.envoy.gateway.listeners import gateway_listener
+from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
+from kvstore.extensions.mesh.envoy.gateway.route_configs import closed_table, gateway_table
+from kvstore.extensions.mesh.envoy.messages import finished
+from kvstore.extensions.mesh.envoy.names import (
+    CALL,
+    EDGE,
+    GRPC,
+    INBOUND,
+    INTERNAL_CLUSTERS,
+    ORIGINAL,
+    OUTBOUND,
+    PASSTHROUGH,
+    PROXY,
+    REDIRECTED,
+    ClusterName,
+    ListenerName,
+    inbound_name,
+    listener_name,
+    split_authority,
+)
+from kvstore.extensions.mesh.envoy.node_metadata import Address, Dialect, Inbound, XdsClient
+from kvstore.extensions.mesh.envoy.push_context import (
+    PushContext,
+    RegisteredService,
+    TranslationContext,
+)
+from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType, resource
+from kvstore.extensions.mesh.envoy.routes import RouteBuilder
+from kvstore.extensions.mesh.envoy.tokens import KEYS, KeyServer
+from kvstore.extensions.mesh.names import DOMAIN, Host
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName
+from kvstore.extensions.mesh.proxyless.resources import (
+    grpc_cluster,
+    server_listener,
+    target_listener,
+)
+from kvstore.extensions.mesh.proxyless.resources import routes_of as grpc_routes
+from kvstore.extensions.mesh.registry_entries import Resolution
+from kvstore.extensions.mesh.routing import HttpMatch, StreamMatch
+from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
+
+__all__ = ("CallerTraits", "Translation", "traits_of")
+
+_NOTHING: Final = BuildResult(None)
+_IRRELEVANT: Final = {
+    "calls": (),
+    "proxy": None,
+    "inbound": (),
+    "tracing": None,
+    "gateway": None,
+    "access_log": "",
+    "credentials": "",
+    "reads_reports": False,
+    "redirected": None,
+}
+"""The client attributes that most resources do not depend on."""
+
+
+class Translation:
+    """A resource builder for one version of the configuration.
+
+    A new one is created when any configuration resource changes. `services` may be a live view: a
+    result's `basis` lists the services that it depends on, so that it can be rebuilt when they
+    change. Until then, the same request yields the same result.
+    """
+
+    def __init__(
+        self,
+        policies: Policies,
+        services: Mapping[ServiceName, RegisteredService],
+        domain: str = DOMAIN,
+        vacant: Container[ServiceName] = (),
+    ) -> None:
+        self._push = PushContext(policies, services, domain, vacant)
+        self._traits = traits_of(policies)
+        self._calls: tuple[XdsClient | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
+        self._calls = None, {}
+        """The last client's listener addresses by upstream host and port."""
+        self._shared: tuple[XdsClient | None, dict[tuple[ResourceType, bool], XdsClient]] = None, {}
+        """The results of `sharing` for the last client."""
+        self._gateway_ports: tuple[XdsClient | None, Mapping[str, GatewayPort]] = None, {}
+        """The ports of the last gateway."""
+
+    def own(self, client: XdsClient) -> tuple[Reference, ...]:
+        """Returns the listeners for a proxy's wildcard subscription. With their dependencies they
+        are all that it needs; it requests other resources by name on demand."""
+        names = [
+            listener_name(self._push.host(each.host, client.namespace), each.port)
+            for each in client.calls
+        ]
+        names += [inbound_name(each.port) for each in client.inbound]
+        if client.proxy:
+            names.append(PROXY)
+        if client.redirected:
+            names.append(REDIRECTED)
+            names += transparent_listener.addressed(self._push.policies, client.namespace)
+        names += self._gateway_ports_of(client)
+        return tuple(Reference(ResourceType.LISTENER, name) for name in names)
+
+    def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
+        """Builds one resource. The result is empty for an unknown name."""
+        if kind is ResourceType.ROUTES and name.startswith(EDGE):
+            return _end_of(self.steps(kind, name, client))
+        context = TranslationContext(self._push, client)
+        try:
+            match kind:
+                case ResourceType.CLUSTER:
+                    return self._cluster(name, context)
+                case ResourceType.ENDPOINTS:
+                    return self._endpoints(name, context)
+                case ResourceType.LISTENER:
+                    return self._listener(name, context)
+                case ResourceType.ROUTES:
+                    return self._routes(name, context)
+        except ValidationError:
+            return context.result(None)  # a ServiceEntry may make the name valid
+
+    def steps(
+        self, kind: ResourceType, name: str, client: XdsClient
+    ) -> Generator[None, None, BuildResult]:
+        """Like `build`, but yields periodically so that the event loop can run other work."""
+        if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
+            return self.build(kind, name, client)
+        context = TranslationContext(self._push, client)
+        try:
+            return (yield from self._gateway_routes(name, context))
+        except ValidationError:
+            return context.result(None)
+
+    def sharing(self, kind: ResourceType, name: str, client: XdsClient) -> XdsClient:
+        """Returns the client reduced to the attributes that a resource depends on. Clients that are
+        then equal share the result."""
+        if kind is ResourceType.ROUTES and name.startswith(EDGE):
+            reduced = replace(client, id="", region="", zone="", identity="", authorities="")
+            return replace(
+                reduced, tracing=None, access_log="", credentials="", reads_reports=False
+            )
+        if kind is ResourceType.ROUTES and (inbound := _inbound(name, client)):
+            # All instances of a service have the same rules, regardless of their addresses.
+            reduced = self._without(kind, client, is_full=False)
+            reduced = replace(reduced, service=client.service, labels=client.labels)
+            return replace(reduced, inbound=(inbound._replace(listen=inbound.to),))
+        is_target = client.dialect is Dialect.GRPC and not name.startswith(INBOUND)
+        if _inbound(name.removesuffix("||"), client) or (
+            kind is ResourceType.LISTENER and not is_target
+        ):
+            return client
+        is_full = "|" in name and not self._is_configured(name.rpartition("|")[2])
+        if self._shared[0] is not client:
+            self._shared = client, {}
+        cached = self._shared[1]
+        if (kind, is_full) not in cached:
+            reduced = self._without(kind, client, is_full=is_full)
+            if kind is ResourceType.CLUSTER and self._push.policies.gateway_api.encryption:
+                reduced = replace(reduced, credentials=client.credentials)
+            cached[kind, is_full] = reduced
+        return cached[kind, is_full]
+
+    def _without(self, kind: ResourceType, client: XdsClient, *, is_full: bool) -> XdsClient:
+        """Returns the client without irrelevant attributes. `is_full` means that the resource name
+        resolves identically in every namespace."""
+        # Copy only once: thousands of clients reconnect together when a member fails.
+        reduced: dict[str, Any] = dict(_IRRELEVANT)
+        if not self._traits.labels:
+            reduced["labels"] = ()
+        if not self._traits.names:
+            reduced |= {"service": "", "id": ""}
+        if is_full:
+            reduced["namespace"] = DEFAULT_NAMESPACE
+        if kind in (ResourceType.ROUTES, ResourceType.LISTENER):
+            reduced |= {"region": "", "zone": "", "identity": "", "authorities": ""}
+        elif kind is ResourceType.ENDPOINTS:
+            dialect = Dialect.GRPC if client.dialect is Dialect.GRPC else Dialect.ENVOY
+            reduced |= {"identity": "", "authorities": "", "dialect": dialect}
+        return replace(client, **reduced)
+
+    def _is_configured(self, host: str) -> bool:
+        """Returns whether any resource names a host, even if only for some namespaces."""
+        policies = self._push.policies
+        about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
+        return host in policies.entries_by_address or any(each.of(host) for each in about)
+
+    def _is_mesh_service(self, host: Host, context: TranslationContext) -> bool:
+        """Returns whether a host without instances is certainly a mesh service. Its requests must
+        then not go to another host with that name, least of all in plaintext."""
+        if host.service is None or self._is_configured(host.name):
+            return True
+        return context.mutual_tls(host.service.namespace) is MutualTls.STRICT
+
+    # ---- clusters and endpoints ----------------------------------------------------------------
+
+    def _backend(self, name: str, context: TranslationContext) -> tuple[ClusterName, Backend]:
+        """Resolves a full cluster name or an authority to its backend. The resulting port is the
+        one that policies refer to."""
+        if "|" in name:
+            parsed = ClusterName.of(name)
+            found = backend_of(context, context.host(parsed.host), parsed.port)
+            return parsed._replace(port=found.port.number), found
+        host, port = context.authority(name)
+        found = backend_of(context, host, port)
+        if not (found.instances or found.endpoints or found.entry):
+            context.routes_of.add(host.name)
+            if not self._is_mesh_service(host, context):
+                # Not a mesh service, so it may be a host on the local network.
+                found = foreign_backend(Host(split_authority(name)[0]), port)
+        return ClusterName(found.host.name, found.port.number), found
+
+    def _cluster(self, name: str, context: TranslationContext) -> BuildResult:
+        if name == PASSTHROUGH:
+            built = clusters.passthrough_cluster()
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
+        if name == ORIGINAL:
+            return BuildResult(
+                finished(ResourceType.CLUSTER, name, transparent_listener.original_cluster())
+            )
+        if name.startswith(CALL):
+            return BuildResult(
+                finished(ResourceType.CLUSTER, name, transparent_listener.call_cluster(name))
+            )
+        if inbound := _inbound(name.removesuffix("||"), context.client):
+            built = clusters.inbound_cluster(name, inbound)
+            if context.client.redirected:
+                built = transparent_listener.inward(built, context.client.redirected)
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
+        if name.startswith(f"{KEYS}|"):
+            built = clusters.key_cluster(name, KeyServer.of(name), context.client)
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
+        if name in INTERNAL_CLUSTERS:
+            return _NOTHING
+        base_name, certificate = split_cluster_name(InstanceClusterName.of(name).cluster)
+        cluster_name, found = self._backend(base_name.replace(GRPC, f"{OUTBOUND}|", 1), context)
+        if context.client.dialect is Dialect.GATEWAY or name.startswith(GRPC):
+            found = for_gateway(found, calls=name.startswith(GRPC))
+        labels = subset_of(cluster_name, found, context)
+        if labels is None:
+            return context.result(None)
+        looked_up = None
+        if found.lookup in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
+            body = assignment_of(name, cluster_name, labels, found, context)
+            looked_up = ClusterLoadAssignment.FromString(body)
+        if context.client.dialect is Dialect.GRPC:
+            built = grpc_cluster(context, name, cluster_name, found, looked_up)
+        else:
+            built = clusters.outbound_cluster(
+                context, name, cluster_name, found, looked_up, certificate
+            )
+        refers_to = (
+            [Reference(ResourceType.ENDPOINTS, str(cluster_name))]
+            if built.type == built.EDS
+            else ()
+        )
+        return context.result(finished(ResourceType.CLUSTER, name, built), refers_to)
+
+    def _endpoints(self, name: str, context: TranslationContext) -> BuildResult:
+        cluster_name, found = self._backend(name, context)
+        labels = subset_of(cluster_name, found, context)
+        if labels is None or found.lookup is not Resolution.STATIC:
+            return context.result(None)
+        body = assignment_of(name, cluster_name, labels, found, context)
+        return context.result(resource(ResourceType.ENDPOINTS, name, body))
+
+    # ---- listeners and routes ------------------------------------------------------------------
+
+    def _listener(self, name: str, context: TranslationContext) -> BuildResult:
+        client = context.client
+        about = None
+        refers_to: Iterable[Reference]
+        if client.dialect is Dialect.GRPC:
+            return self._target(name, context)
+        if name == PROXY and client.proxy:
+            paths = context.push.policies.settings.path_normalization
+            built = listeners.proxy_listener(client.proxy, client, paths)
+            refers_to = (*_clusters([PASSTHROUGH]), Reference(ResourceType.ROUTES, PROXY))
+        elif name == REDIRECTED and client.redirected:
+            built = transparent_listener.redirected_listener(context, client.redirected)
+            refers_to = _clusters([ORIGINAL])
+        elif inbound := _inbound(name, client):
+            built, refers_to = listeners.inbound_listener(context, inbound)
+        elif gateway_port := self._gateway_ports_of(client).get(name):
+            listener, refers_to = gateway_listener(context, gateway_port)
+            if listener is None:
+                return context.result(None)
+            built = listener
+        else:
+            parsed = ListenerName.of(name)
+            host, at = self._called(parsed, context)
+            if not at:
+                return context.result(None)
+            if client.redirected and blocking_policy(context, host):
+                return context.result(None)
+            about = host.service
+            built, refers_to = listeners.outbound_listener(context, name, at, host, parsed.port)
+            if client.redirected:
+                built = transparent_listener.unbound(built)
+        return context.result(finished(ResourceType.LISTENER, name, built), refers_to, about)
+
+    def _target(self, name: str, context: TranslationContext) -> BuildResult:
+        """Builds a proxyless gRPC client or server listener."""
+        if name.startswith(INBOUND):
+            server = server_listener(name, context)
+            return context.result(finished(ResourceType.LISTENER, name, server))
+        host, port = context.authority(name)
+        maker = RouteBuilder(context, port)
+        built = target_listener(name, grpc_routes(maker, host))
+        listener = finished(ResourceType.LISTENER, name, built)
+        return context.result(listener, _clusters(maker.clusters), host.service)
+
+    def _called(
+        self, parsed: ListenerName, context: TranslationContext
+    ) -> tuple[Host, tuple[Address, ...]]:
+        """Returns a host and the addresses on which the application reaches it, which are empty if
+        it is not an upstream."""
+        client = context.client
+        if self._calls[0] is not client:
+            # A proxy requests all its listeners in sequence.
+            by_key = {
+                (self._push.host(each.host, client.namespace), each.port): each.listen
+                for each in client.calls
+            }
+            self._calls = client, by_key
+        host = context.host(parsed.host)
+        if client.redirected and parsed.host in self._push.policies.entries_by_address:
+            return host, (Address(parsed.host, parsed.port),)
+        return host, self._calls[1].get((host, parsed.port), ())
+
+    def _routes(self, name: str, context: TranslationContext) -> BuildResult:
+        if name == PROXY:
+            built, mirrors = routes.proxy_table(name, context)
+            return context.result(finished(ResourceType.ROUTES, name, built), _clusters(mirrors))
+        if inbound := _inbound(name, context.client):
+            built, needed = listeners.inbound_table(context, inbound)
+            return context.result(finished(ResourceType.ROUTES, name, built), _clusters(needed))
+        parsed = ListenerName.of(name)
+        host = context.host(parsed.host)
+        maker = RouteBuilder(context, parsed.port)
+        built = routes.host_table(name, host, parsed.port, maker)
+        leads_to = _clusters([*maker.clusters, *maker.mirrors])
+        return context.result(finished(ResourceType.ROUTES, name, built), leads_to, host.service)
+
+    # ---- gateways ------------------------------------------------------------------------------
+
+    def _gateway_ports_of(self, client: XdsClient) -> Mapping[str, GatewayPort]:
+        """Returns a gateway's ports by listener name. A sidecar has none."""
+        if self._gateway_ports[0] is not client:
+            self._gateway_ports = client, gateway_ports_of(self._push.policies, client)
+        return self._gateway_ports[1]
+
+    def _gateway_routes(
+        self, name: str, context: TranslationContext
+    ) -> Generator[None, None, BuildResult]:
+        ports = self._gateway_ports_of(context.client).values()
+        gateway_port = next((each for each in ports if name in each.tables), None)
+        if gateway_port is None:
+            # Clients may still be connected to a server that has been removed.
+            closed = finished(ResourceType.ROUTES, name, closed_table(name))
+            return context.result(closed if context.client.gateway else None)
+        body, leads_to = yield from gateway_table(context, gateway_port, name)
+        yield
+        built = resource(ResourceType.ROUTES, name, body)
+        yield
+        return context.result(built, leads_to)
+
+
+def _end_of(steps: Generator[None, None, BuildResult]) -> BuildResult:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            found: BuildResult = end.value
+            return found
+
+
+def _inbound(name: str, client: XdsClient) -> Inbound | None:
+    return next((each for each in client.inbound if inbound_name(each.port) == name), None)
+
+
+def _clusters(names: Iterable[str]) -> Iterable[Reference]:
+    return (Reference(ResourceType.CLUSTER, name) for name in names)
+
+
+class CallerTraits(NamedTuple):
+    """The caller attributes that the configuration depends on."""
+
+    labels: bool
+    """Whether any resource uses the caller's labels."""
+    names: bool
+    """Whether any resource uses the caller's name, as consistent hashing by source does."""
+
+
+def traits_of(policies: Policies) -> CallerTraits:
+    """Returns the caller attributes that any resource uses."""
+    return CallerTraits(_uses_labels(policies), any(map(_uses_names, _policies(policies))))
+
+
+def _uses_labels(policies: Policies) -> bool:
+    return (
+        any(match.source_labels for match in _matches(policies))
+        or any(each.spec.workload_selector for each in policies.destination_rules)
+        or any(map(_has_failover_priority, _policies(policies)))
+    )
+
+
+def _matches(policies: Policies) -> Iterator[HttpMatch | StreamMatch]:
+    for each in policies.virtual_services:
+        for http in each.spec.http:
+            yield from http.match
+        for stream in (*each.spec.tls, *each.spec.tcp):
+            yield from stream.match
+
+
+def _policies(policies: Policies) -> Iterator[TrafficPolicy]:
+    for document in policies.destination_rules:
+        yield from _all_of(document.spec)
+
+
+def _all_of(rule: DestinationRule) -> Iterator[TrafficPolicy]:
+    for policy in (rule.traffic_policy, *(each.traffic_policy for each in rule.subsets)):
+        if policy:
+            yield policy
+            yield from policy.port_level_settings.values()
+
+
+def _has_failover_priority(policy: TrafficPolicy) -> bool:
+    locality = policy.load_balancer and policy.load_balancer.locality_lb_setting
+    return bool(locality and locality.failover_priority)
+
+
+def _uses_names(policy: TrafficPolicy) -> bool:
+    hashed = policy.load_balancer and policy.load_balancer.consistent_hash
+    return bool(hashed and hashed.use_source_ip)

@@ -1,0 +1,32 @@
+"""The individual lines of an explanation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from kvstore.extensions.mesh.lint.warning import format_list
+
+__all__ = ("ExplainFinding", "by_instance")
+
+
+class ExplainFinding(NamedTuple):
+    """One fact that affects a caller."""
+
+    topic: str
+    """A one-word category."""
+    passes: bool
+    """False if it makes some or all requests fail."""
+    text: str
+
+
+def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[ExplainFinding]:
+    """Converts per-instance results (ID, passes, text) to findings, merging instances with the same
+    text."""
+    groups: dict[tuple[bool, str], list[str]] = {}
+    for id_, passes, text in found:
+        groups.setdefault((passes, text), []).append(id_)
+    return [
+        ExplainFinding(topic, passes, text if len(groups) == 1 else f"{format_list(ids)}: {text}")
+        for (passes, text), ids in groups.items()
+    ]

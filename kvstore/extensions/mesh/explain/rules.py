@@ -1,0 +1,260 @@
+"""Evaluates AuthorizationPolicy rules against the known attributes of a request.
+
+The result is True, False or None. None means that it depends on an unknown attribute.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from typing import Any, Final, TypeAlias
+
+from kvstore.extensions.mesh.access import (
+    Action,
+    AuthorizationPolicy,
+    AuthorizationRule,
+    Condition,
+    Operation,
+    Source,
+)
+from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.model import Document
+
+__all__ = ("Attributes", "Truth", "claim_values", "evaluate", "matches", "missing_attributes")
+
+Truth: TypeAlias = bool | None
+
+_HTTP_ONLY: Final = "request."
+"""The prefix of the keys that only HTTP has."""
+_TEMPLATE_OPERATORS: Final = {"{*}": "[^/]+", "{**}": ".*"}
+
+
+@dataclass(frozen=True, slots=True)
+class Attributes:
+    """A request or a TCP connection as a proxy sees it. None means unknown."""
+
+    ports: frozenset[int]
+    """All numbers by which policies may name the port."""
+    is_http: bool = True
+    principal: str | None = None
+    """`cluster.local/ns/shop/sa/order`; empty without a client certificate."""
+    source_ip: str | None = None
+    remote_ip: str | None = None
+    destination_ip: str | None = None
+    sni: str | None = None
+    path: str | None = None
+    """Normalized, and without the query."""
+    headers: Mapping[str, str] | None = None
+    """By lowercase name, including `:method` and `:authority`."""
+    claims: Mapping[str, Any] | None = None
+    """The claims of the validated token, or empty without one."""
+
+
+def _some(truths: Iterable[Truth]) -> Truth:
+    found = list(truths)
+    return True if True in found else None if None in found else False
+
+
+def _every(truths: Iterable[Truth]) -> Truth:
+    found = list(truths)
+    return False if False in found else None if None in found else True
+
+
+def evaluate(
+    policy: Document[AuthorizationPolicy], rule: AuthorizationRule, seen: Attributes
+) -> Truth:
+    """Whether a rule of a policy matches.
+
+    On a TCP port, an ALLOW rule with any HTTP field never matches. Other actions ignore the field.
+    """
+
+    def holds(conditions: Iterable[Condition]) -> Truth:
+        return _every(_holds(each, seen, policy.name.namespace) for each in conditions)
+
+    needs_http = (each.key.startswith(_HTTP_ONLY) for each in _all_conditions(rule))
+    if policy.spec.action is Action.ALLOW and not seen.is_http and any(needs_http):
+        return False
+    return _every(
+        (
+            _some(holds(_of_source(each)) for each in rule.sources or (Source(),)),
+            _some(holds(_of_operation(each)) for each in rule.operations or (Operation(),)),
+            holds(rule.conditions),
+        )
+    )
+
+
+def missing_attributes(rule: AuthorizationRule, seen: Attributes) -> list[str]:
+    """Returns the keys in a rule whose values are not known, such as `source.ip`."""
+    unknown = (each.key for each in _all_conditions(rule) if _holds(each, seen, "") is None)
+    return list(dict.fromkeys(unknown))
+
+
+# ---- fields of `from` and `to` as conditions ----------------------------------------------------
+
+
+def _all_conditions(rule: AuthorizationRule) -> Iterator[Condition]:
+    for source in rule.sources:
+        yield from _of_source(source)
+    for operation in rule.operations:
+        yield from _of_operation(operation)
+    yield from rule.conditions
+
+
+def _of_source(source: Source) -> Iterator[Condition]:
+    yield from _field("source.principal", source.principals, source.not_principals)
+    yield from _field("source.namespace", source.namespaces, source.not_namespaces)
+    yield from _field("source.trustDomain", source.trust_domains, source.not_trust_domains)
+    yield from _field("source.serviceAccount", source.service_accounts, source.not_service_accounts)
+    yield from _field("source.ip", source.ip_blocks, source.not_ip_blocks)
+    yield from _field("remote.ip", source.remote_ip_blocks, source.not_remote_ip_blocks)
+    yield from _field(
+        "request.auth.principal", source.request_principals, source.not_request_principals
+    )
+
+
+def _of_operation(operation: Operation) -> Iterator[Condition]:
+    yield from _field("destination.port", operation.ports, operation.not_ports)
+    yield from _field("request.host", operation.hosts, operation.not_hosts)
+    yield from _field("request.method", operation.methods, operation.not_methods)
+    yield from _field("request.path", operation.paths, operation.not_paths)
+
+
+def _field(key: str, values: Sequence[object], not_values: Sequence[object]) -> Iterator[Condition]:
+    if values or not_values:
+        yield Condition(key, (), tuple(map(_pattern, values)), tuple(map(_pattern, not_values)))
+
+
+def _pattern(value: object) -> StringMatch:
+    return value if isinstance(value, StringMatch) else StringMatch(Match.EXACT, str(value))
+
+
+# ---- conditions ---------------------------------------------------------------------------------
+
+_Test: TypeAlias = Callable[[StringMatch], bool]
+
+
+def _holds(condition: Condition, seen: Attributes, policy_namespace: str) -> Truth:
+    if condition.key.startswith(_HTTP_ONLY):
+        if not seen.is_http:
+            return True
+        test = _request_test(condition, seen)
+    else:
+        test = _connection_test(condition.key, seen, policy_namespace)
+    if test is None:
+        return None
+    is_listed = not condition.values or any(map(test, condition.values))
+    return is_listed and not any(map(test, condition.not_values))
+
+
+def _connection_test(key: str, seen: Attributes, policy_namespace: str) -> _Test | None:
+    match key:
+        case "destination.port":
+            return lambda it: int(it.text) in seen.ports
+        case "connection.sni":
+            return None if seen.sni is None else _among(seen.sni)
+        case "source.ip":
+            return _contains(seen.source_ip)
+        case "remote.ip":
+            return _contains(seen.remote_ip)
+        case "destination.ip":
+            return _contains(seen.destination_ip)
+    if seen.principal is None:
+        return None
+    domain, _, namespace, _, service = (seen.principal or "////").split("/")
+    match key:
+        case "source.serviceAccount":
+            return lambda it: _is_account(it, namespace, service, policy_namespace)
+        case "source.namespace":
+            return _among(namespace)
+        case "source.trustDomain":
+            return _among(domain)
+        case _:
+            return _among(seen.principal)
+
+
+def _request_test(condition: Condition, seen: Attributes) -> _Test | None:
+    if condition.key.startswith("request.auth."):
+        return None if seen.claims is None else _token_test(condition, seen.claims)
+    if seen.headers is None or seen.path is None:
+        return None
+    headers = seen.headers
+    match condition.key:
+        case "request.path":
+            return _among(seen.path)
+        case "request.method":
+            return _among(headers[":method"])
+        case "request.host":
+            host = headers[":authority"].lower()
+            return lambda it: matches(it._replace(text=it.text.lower()), host)
+        case _:
+            name = condition.names[0]
+            value = headers.get(":authority" if name == "host" else name)
+            # For a header, `*` also matches an empty value.
+            return lambda it: value is not None and (it.how is Match.PRESENT or matches(it, value))
+
+
+def _token_test(condition: Condition, claims: Mapping[str, Any]) -> _Test:
+    match condition.key:
+        case "request.auth.principal":
+            issuer, subject = claims.get("iss"), claims.get("sub")
+            return _among(f"{issuer}/{subject}" if issuer and subject else "")
+        case "request.auth.audiences":
+            return _among(*claim_values(claims, ("aud",)))
+        case "request.auth.presenter":
+            return _among(*claim_values(claims, ("azp",)))
+        case _:
+            return _among(*claim_values(claims, condition.names))
+
+
+def claim_values(claims: Mapping[str, Any], path: Sequence[str]) -> list[str]:
+    """Returns the strings of a claim. Rules match no other type, not even a number."""
+    value: Any = claims
+    for name in path:
+        value = value.get(name) if isinstance(value, Mapping) else None
+    return [
+        each for each in (value if isinstance(value, list) else [value]) if isinstance(each, str)
+    ]
+
+
+def _among(*values: str) -> _Test:
+    return lambda it: any(matches(it, each) for each in values)
+
+
+def _contains(address: str | None) -> _Test | None:
+    if address is None:
+        return None
+    return lambda it: ip_address(address) in ip_network(it.text, strict=False)
+
+
+def matches(pattern: StringMatch, value: str) -> bool:
+    """Compares a value with a pattern. An empty value, such as the principal of a plaintext client,
+    matches nothing."""
+    if not value:
+        return False
+    match pattern.how:
+        case Match.PREFIX:
+            return value.startswith(pattern.text)
+        case Match.SUFFIX:
+            return value.endswith(pattern.text)
+        case Match.PRESENT:
+            return True
+        case Match.REGEX:  # generated for hostnames and ambiguous paths; users cannot write one
+            return re.fullmatch(pattern.text, value) is not None
+        case Match.TEMPLATE:
+            parts = (_TEMPLATE_OPERATORS.get(it, re.escape(it)) for it in pattern.text.split("/"))
+            return re.fullmatch("/".join(parts), value) is not None
+        case _:
+            return value == pattern.text
+
+
+def _is_account(pattern: StringMatch, namespace: str, service: str, policy_namespace: str) -> bool:
+    """Whether `order` or `shop/order`, perhaps with a wildcard, names this service."""
+    prefix, slash, name = pattern.text.rpartition("/")
+    if pattern.how is Match.PRESENT:
+        return bool(service)
+    if slash and pattern.how is Match.SUFFIX:  # the wildcard belongs to the namespace
+        return service == name and namespace.endswith(prefix)
+    is_there = namespace == (prefix if slash else policy_namespace)
+    return is_there and matches(StringMatch(pattern.how, name), service)

@@ -1,0 +1,50 @@
+"""Assembles the components of the quota service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
+from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
+from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
+from kvstore.extensions.mesh.ext_authz.plan_sync import PlanIndexSync
+from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
+from kvstore.extensions.mesh.quotas.index import PlanIndex
+from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX
+
+if TYPE_CHECKING:
+    from kvstore.registry.catalog import Catalog
+    from kvstore.store.node.node import Node
+
+__all__ = ("QuotaComponents",)
+
+
+class QuotaComponents:
+    """The quota components of one member."""
+
+    def __init__(self, node: Node, catalog: Catalog) -> None:
+        index = PlanIndex()
+        self.authorizer = Authorizer(
+            node, index, lambda account: self.grant_client.request_grant(account)
+        )
+        self.grant_client: GrantClient = GrantClient(node, self.authorizer)
+        self.grant_server = GrantServer(node, catalog, index)
+        self.usage_recorder = UsageRecorder(node, self.authorizer)
+        self._index_sync = PlanIndexSync(catalog, index, self._changed)
+
+    async def open(self) -> None:
+        """Waits until all clients and plans are loaded."""
+        await self._index_sync.read()
+
+    def _changed(self, key: bytes) -> None:
+        self.authorizer.changed(key)
+        client = key.removeprefix(CLIENTS_PREFIX).decode(errors="replace")
+        if key.startswith(CLIENTS_PREFIX) and client not in self.authorizer.index.clients:
+            self.grant_server.remove(client)
+
+    async def close(self) -> None:
+        """Returns unused allowance and persists the usage counters."""
+        await self._index_sync.close()
+        await self.grant_client.close()
+        await self.usage_recorder.close()
+        await self.grant_server.close()

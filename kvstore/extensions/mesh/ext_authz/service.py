@@ -1,0 +1,153 @@
+"""Serves Envoy's external authorization API, which gateways call for each external request.
+
+The implementation is imported once API keys exist, or on the first request from a gateway or
+another member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from prometheus_client import Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from kvstore.base.async_import import load
+from kvstore.extensions.mesh.ext_authz.limits import CLOSE_S
+from kvstore.frontends.grpc.call import Call, UnaryResult
+from kvstore.frontends.grpc.delayed_calls import await_handler
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.service import RegistryService
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
+
+__all__ = ("QuotaCollector", "QuotaService")
+
+_LOG = logging.getLogger(__name__)
+
+_CHECK: Final = "/envoy.service.auth.v3.Authorization/Check"
+_GRANTS: Final = "gateway_grants"
+
+
+class QuotaService:
+    """Handles Check requests from gateways and grant requests from other members."""
+
+    def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
+        self._node = registry.node
+        self._catalog = registry.catalog
+        self._interceptors = api.interceptors
+        self._table = api.table
+        self._components: QuotaComponents | None = None
+        self._opening = asyncio.Lock()
+        self._preload_task: asyncio.Task[QuotaComponents] | None = None
+        self.collector = QuotaCollector()
+        self._authenticator = api.authenticator
+        self._node.register_rpc(_GRANTS, self._grant)
+        assert api.members is not None
+        api.members.write_usage = self._write_usage
+
+    def register(self) -> None:
+        """Registers the Check method."""
+        self._interceptors.unary(self._table, _CHECK, self._check)
+        self._catalog.gateway_callbacks.append(self._changed)
+        self._changed(None)
+
+    def _changed(self, _keys: Sequence[bytes] | None) -> None:
+        """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
+        import can take that long on a busy host."""
+        if self._preload_task is None and self._catalog.gateway:
+            self._preload_task = asyncio.get_running_loop().create_task(self.components())
+
+    def _check(self, call: Call) -> UnaryResult:
+        """Handles a Check request. Any authenticated user may call it, because the request must
+        include an API key."""
+        if self._authenticator.auth.enabled:
+            self._interceptors.require_user(call.principal)
+        if self._components is None:
+            return self._load_and_check(call)
+        return self._components.authorizer.check(call)
+
+    async def _load_and_check(self, call: Call) -> bytes:
+        components = await self.components()
+        return await await_handler(components.authorizer.check, call)
+
+    async def components(self) -> QuotaComponents:
+        """Returns the quota components, creating them on first use."""
+        await load("kvstore.extensions.mesh.ext_authz.components")
+        from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
+
+        # Wait for the catalog, so that an existing client is not reported as unknown.
+        await self._catalog.wait_ready()
+        async with self._opening:
+            if self._components is None:
+                components = QuotaComponents(self._node, self._catalog)
+                await components.open()
+                self._components = self.collector.components = components
+        return self._components
+
+    async def _grant(self, request: Any) -> Any:
+        return await (await self.components()).grant_server.handle(request)
+
+    async def _write_usage(self) -> None:
+        if self._components is not None:
+            await self._components.usage_recorder.write()
+
+    async def close(self) -> None:
+        """Shuts down the service. Call it before the member stops."""
+        if self._preload_task is not None:
+            self._preload_task.cancel()
+        if self._components is not None:
+            components, self._components = self._components, None
+            try:
+                async with asyncio.timeout(CLOSE_S):
+                    await components.close()
+            except TimeoutError:
+                _LOG.info("cannot persist the final usage counters: no leader")
+
+
+# ---- metrics -------------------------------------------------------------------------------------
+
+
+class QuotaCollector(Collector):
+    """Exports the quota metrics once the service has been loaded."""
+
+    def __init__(self) -> None:
+        self.components: QuotaComponents | None = None
+
+    def collect(self) -> Iterator[Metric]:
+        if self.components is None:
+            return
+        authorizer = self.components.authorizer
+        # /metrics is unauthenticated, so requests are labeled by plan. `kvstore gateway usage`
+        # reports them by client.
+        calls = CounterMetricFamily(
+            "kvstore_gateway_calls",
+            "Total gateway requests checked by this member, by plan and result.",
+            labels=["plan", "answer"],
+        )
+        counts = authorizer.results()
+        counts["", "no_key"] = authorizer.no_key
+        counts["", "unknown_key"] = authorizer.unknown_key
+        for labels, count in counts.items():
+            calls.add_metric(labels, count)
+        yield calls
+        yield CounterMetricFamily(
+            "kvstore_gateway_grant_questions",
+            "Total quota grant requests sent by this member to the leader.",
+            value=self.components.grant_client.request_count,
+        )
+        yield CounterMetricFamily(
+            "kvstore_gateway_quota_entries",
+            "Total log entries written by this member, as the leader, to persist quotas.",
+            value=self.components.grant_server.entries,
+        )
+        yield GaugeMetricFamily(
+            "kvstore_gateway_without_leader",
+            "1 if this member cannot reach a leader and admits requests only from its local "
+            "allowance.",
+            value=authorizer.has_no_leader,
+        )

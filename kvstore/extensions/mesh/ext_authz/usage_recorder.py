@@ -1,0 +1,173 @@
+"""Persists per-client usage counters every minute and on demand."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.mesh.ext_authz.limits import USAGE_ATTEMPTS, USAGE_S, USAGE_SLICE
+from kvstore.extensions.mesh.quotas.limits import USAGE_DAYS
+from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
+from kvstore.extensions.mesh.quotas.records import DAY_MS
+from kvstore.extensions.mesh.quotas.usage import HOUR_MS, add, day_of
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
+from kvstore.store.node.node import CommandKind
+from kvstore.store.statemachine import (
+    ABSENT,
+    MEMBER,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    Job,
+    StateView,
+)
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.ext_authz.account import Account
+    from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
+    from kvstore.store.node.node import Node
+
+__all__ = ("UsageRecorder",)
+
+_LOG = logging.getLogger(__name__)
+
+
+class _PendingUsage(NamedTuple):
+    """One client's usage that has not been persisted yet."""
+
+    account: Account
+    passed: int
+    denied: int
+
+
+class _StoredUsage(NamedTuple):
+    revision: int
+    value: bytes
+
+
+class UsageRecorder:
+    """Persists one member's usage counters. All members add to the same keys with
+    compare-and-swap."""
+
+    def __init__(self, node: Node, authorizer: Authorizer) -> None:
+        self._node = node
+        self._authorizer = authorizer
+        self._lock = asyncio.Lock()
+        self._swept = ""
+        """The day on which this member last deleted expired usage records."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def _run(self) -> None:
+        while True:
+            # Requests are attributed to the hour in which they are persisted.
+            to_hour_s = (HOUR_MS - self._node.wall_ms() % HOUR_MS) / 1000
+            await asyncio.sleep(min(USAGE_S, max(1.0, to_hour_s - 1.0)))
+            try:
+                await self.write()
+            except EtcdError as error:
+                _LOG.debug("cannot persist usage counters, will retry: %s", error)
+                detach(error)
+
+    async def write(self) -> None:
+        """Persists all usage so far. Raises if that is currently impossible.
+
+        The write is shielded from cancellation, because an interrupted write has an unknown outcome
+        and would be counted twice.
+        """
+        await asyncio.shield(self._write_all())
+
+    async def _write_all(self) -> None:
+        async with self._lock:
+            pending = [
+                usage
+                for account in self._authorizer.accounts.values()
+                if (usage := _pending_usage(account))
+            ]
+            now_ms = self._node.wall_ms()
+            for start in range(0, len(pending), USAGE_SLICE):
+                await self._write(pending[start : start + USAGE_SLICE], now_ms)
+            if pending and self._swept != day_of(now_ms):
+                await self._sweep(now_ms)
+            self._drop_deleted_clients()
+
+    async def _write(self, pending: Sequence[_PendingUsage], now_ms: int) -> None:
+        day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
+        for _ in range(USAGE_ATTEMPTS):
+            keys = [usage_key(day, each.account.client) for each in pending]
+            stored = await self._node.reading(partial(_read, keys), linearizable=True)
+            items = [
+                BatchItem(
+                    key,
+                    before.revision,
+                    BatchAction.PUT_KEEP,
+                    add(before.value, hour, each.passed, each.denied),
+                )
+                for key, before, each in zip(keys, stored, pending, strict=True)
+            ]
+            try:
+                result = await self._node.submit_batch(items)
+            except EtcdError as error:
+                if not error.outcome_known:
+                    # Undercounting is better than counting twice.
+                    _mark_persisted(pending)
+                raise
+            outcomes = [
+                (each, it.failure) for each, it in zip(pending, result.outcomes, strict=True)
+            ]
+            _mark_persisted([each for each, failure in outcomes if failure == BatchFailure.NONE])
+            pending = [each for each, failure in outcomes if failure == BatchFailure.CONFLICT]
+            if not pending:
+                return
+
+    async def _sweep(self, now_ms: int) -> None:
+        """Deletes usage records older than the retention period."""
+        end = USAGE_PREFIX + day_of(now_ms - USAGE_DAYS * DAY_MS).encode()
+        request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
+        await self._node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        self._swept = day_of(now_ms)
+
+    def _drop_deleted_clients(self) -> None:
+        authorizer = self._authorizer
+        for client, account in list(authorizer.accounts.items()):
+            if client not in authorizer.index.clients and not (
+                any(each.waiting for each in account.all) or _pending_usage(account)
+            ):
+                authorizer.remove(account)
+
+    async def close(self) -> None:
+        """Persists the remaining usage if possible."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+        try:
+            await self.write()
+        except EtcdError as error:
+            _LOG.info("cannot persist the final usage counters: %s", error)
+            detach(error)
+
+
+def _pending_usage(account: Account) -> _PendingUsage | None:
+    passed = sum(each.passed for each in account.all) - account.persisted_passed
+    denied = sum(each.denied_count for each in account.all) - account.persisted_denied
+    return _PendingUsage(account, passed, denied) if passed or denied else None
+
+
+def _mark_persisted(pending: Sequence[_PendingUsage]) -> None:
+    for each in pending:
+        each.account.persisted_passed += each.passed
+        each.account.persisted_denied += each.denied
+
+
+def _read(keys: Sequence[bytes], view: StateView) -> Job[list[_StoredUsage]]:
+    stored = []
+    for key in keys:
+        result = yield from view.range(RangeRequest(key=key))
+        kvs = RangeResponse.FromString(result.body).kvs
+        stored.append(
+            _StoredUsage(kvs[0].mod_revision, kvs[0].value) if kvs else _StoredUsage(ABSENT, b"")
+        )
+        yield
+    return stored

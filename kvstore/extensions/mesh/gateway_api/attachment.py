@@ -1,0 +1,423 @@
+"""Attaches routes to listeners and Services according to the specification.
+
+**At gateways.** A route attaches to a listener if its `parentRefs` name the listener, the listener
+allows its kind and namespace, and their hostnames intersect. A request is handled only by the
+listener with the most specific hostname. Within it, routes are ordered by hostname specificity,
+then match specificity, then age.
+
+**In the mesh.** A route whose parent is a Service in its own namespace applies to all callers. If
+the Service is in another namespace, the route applies only to callers in the route's namespace, and
+takes precedence there.
+
+The output is VirtualServices and Gateways. If a VirtualService names the same host, the older
+resource wins.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, Protocol
+from kvstore.extensions.mesh.gateway import Gateway, GatewayAnnotations, ServerTlsMode
+from kvstore.extensions.mesh.gateway_api.backend_tls import Encryption, encryption_of
+from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
+from kvstore.extensions.mesh.gateway_api.grants import Grants
+from kvstore.extensions.mesh.gateway_api.listeners import BoundListener, ListenerIndex
+from kvstore.extensions.mesh.gateway_api.merging import (
+    Attached,
+    BackendValidator,
+    connections_to,
+    http_routes,
+    no_route,
+)
+from kvstore.extensions.mesh.gateway_api.validation import invalid_settings
+from kvstore.extensions.mesh.gateway_api.values import GROUP, Parent, Route, Rule
+from kvstore.extensions.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
+from kvstore.extensions.mesh.names import DocumentName, Host, covers
+from kvstore.extensions.mesh.registry_entries import KubernetesService
+from kvstore.extensions.mesh.routing import (
+    HttpMatch,
+    HttpRoute,
+    StreamMatch,
+    StreamRoute,
+    VirtualService,
+)
+
+__all__ = ("Translated", "translated")
+
+_OF_REQUESTS: Final = (Kind.GRPC_ROUTE, Kind.HTTP_ROUTE)
+
+
+class Translated(NamedTuple):
+    """Gateway API resources translated into the Istio model."""
+
+    inside: tuple[Document[VirtualService], ...] = ()
+    """Routes for mesh clients."""
+    at_gateways: tuple[Document[VirtualService], ...] = ()
+    gateways: tuple[Document[Gateway], ...] = ()
+    encryption: Encryption = MappingProxyType({})
+    conditions: tuple[ResourceCondition, ...] = ()
+    listeners: tuple[BoundListener, ...] = ()
+    """All listeners, served or not."""
+    attached: Mapping[DocumentName, Sequence[Document[Route]]] = MappingProxyType({})
+    """The accepted routes, by the name of the listener."""
+
+
+_NOTHING: Final = Translated()
+
+
+def translated(documents: Iterable[AnyDocument]) -> Translated:
+    """Translates the Gateway API resources among `documents`, which must be sorted oldest first."""
+    documents = list(documents)
+    if not any(each.kind in _KINDS for each in documents):
+        return _NOTHING
+    return _Translator(documents).translated()
+
+
+_KINDS: Final = frozenset(
+    (
+        *(Kind.HTTP_ROUTE, Kind.GRPC_ROUTE, Kind.TLS_ROUTE, Kind.TCP_ROUTE),
+        *(Kind.UDP_ROUTE, Kind.GATEWAY_CLASS),
+        *(Kind.KUBERNETES_GATEWAY, Kind.LISTENER_SET, Kind.BACKEND_TLS_POLICY),
+    )
+)
+
+
+class _AtListener(NamedTuple):
+    """A route attached to a listener, with the intersection of their hostnames."""
+
+    document: Document[Route]
+    hosts: tuple[str, ...]
+
+
+class _Translator:
+    """The state of one translation."""
+
+    def __init__(self, documents: list[AnyDocument]) -> None:
+        self._documents = documents
+        self._grants = Grants(documents)
+        self._listeners = ListenerIndex(documents, self._grants)
+        self._routes = of_kind(documents, Route)
+        self._services = {each.name: each for each in of_kind(documents, KubernetesService)}
+        self._conditions: list[ResourceCondition] = []
+        self._at: dict[tuple[DocumentName, Kind], list[_AtListener]] = defaultdict(list)
+        """Routes by listener name and route kind."""
+        self._inside: dict[tuple[Host, str], list[tuple[Document[Route], int]]]
+        self._inside = defaultdict(list)
+        """Routes and their ports, by service and caller namespace. An empty namespace means all."""
+        self._parent_fields: dict[tuple[bytes, Host, int], str] = {}
+        """The `parentRefs` entry that attaches a route to a service's port."""
+
+    def translated(self) -> Translated:
+        """Runs the translation."""
+        for route in self._routes:
+            for at, parent in enumerate(route.spec.parents):
+                field = f"spec.parentRefs[{at}]"
+                if parent.host:
+                    self._attach_to_service(route, parent, parent.host, field)
+                elif parent.to.group == GROUP:
+                    self._attach_to_listeners(route, parent, field)
+        inside = tuple(self._for_callers())
+        encryption, conditions = encryption_of(self._documents)
+        invalid = invalid_settings(self._documents, self._grants)
+        attached: dict[DocumentName, list[Document[Route]]] = {}
+        for (name, _), routes in self._at.items():
+            attached.setdefault(name, []).extend(each.document for each in routes)
+        return Translated(
+            inside,
+            tuple(
+                generated
+                for each in self._listeners.all
+                if each.is_served
+                for generated in self._served(each)
+            ),
+            tuple(self._listeners.gateways()),
+            encryption,
+            (*self._listeners.conditions, *self._conditions, *invalid, *conditions),
+            tuple(self._listeners.all),
+            attached,
+        )
+
+    def _record_accepted(
+        self, route: AnyDocument, parent: Parent, field: str, reason: str, text: str = ""
+    ) -> None:
+        """Records a route's `Accepted` condition for a parent."""
+        about = str(parent.to) + (f", {parent.section}" if parent.section else "")
+        is_accepted = reason == "Accepted"
+        self._conditions.append(
+            ResourceCondition(route.key, about, ACCEPTED, is_accepted, reason, text, field)
+        )
+
+    def _record_resolved_refs(self, usable: BackendValidator, parent: Parent) -> None:
+        """Records a route's `ResolvedRefs` condition for a parent."""
+        about = str(parent.to) + (f", {parent.section}" if parent.section else "")
+        found = [
+            (f"spec.rules[{at}].{_field_of(rule, backend_at)}", backend, problem)
+            for at, rule in enumerate(usable.document.spec.rules)
+            for backend_at, backend in enumerate(rule.backends)
+            if (problem := usable.problem(backend))
+        ]
+        key = usable.document.key
+        for field, backend, problem in found:
+            reason = "InvalidKind" if backend.problem else "RefNotPermitted"
+            is_http = usable.document.kind is Kind.HTTP_ROUTE
+            outcome = "requests gets a 500" if is_http else "traffic is rejected"
+            text = f"{problem}, so its share of the {outcome}"
+            self._conditions.append(
+                ResourceCondition(key, about, RESOLVED, False, reason, text, field)
+            )
+        if not found:
+            self._conditions.append(ResourceCondition(key, about, RESOLVED, True, "ResolvedRefs"))
+
+    # ---- at gateways ---------------------------------------------------------------------------
+
+    def _attach_to_listeners(self, route: Document[Route], parent: Parent, field: str) -> None:
+        name = DocumentName(parent.to.namespace, parent.to.name)
+        candidates = [
+            each
+            for each in self._listeners.of(parent.to.kind, name)
+            if parent.section in ("", each.listener.name) and parent.port in (0, each.listener.port)
+        ]
+        if not candidates:
+            which = " with this name or port" if parent.section or parent.port else ""
+            text = f"{parent.to} does not exist or has no listener{which}"
+            self._record_accepted(route, parent, field, "NoMatchingParent", text)
+            return
+        allowed = [each for each in candidates if self._allows(each, route)]
+        if not allowed:
+            text = (
+                f"allowedRoutes does not allow {route.kind} from namespace {route.name.namespace}"
+            )
+            self._record_accepted(route, parent, field, "NotAllowedByListeners", text)
+            return
+        overlapping = [(each, hosts) for each in allowed if (hosts := _common(each, route))]
+        if not overlapping:
+            text = "no listener matches the route's hostnames"
+            self._record_accepted(route, parent, field, "NoMatchingListenerHostname", text)
+            return
+        free = [
+            (each, hosts)
+            for each, hosts in overlapping
+            if not self._conflicting_route(each, route, hosts)
+        ]
+        if not free:
+            each, hosts = overlapping[0]
+            text = (
+                f"the older {self._conflicting_route(each, route, hosts)} has the same hostnames "
+                "on this listener"
+            )
+            self._record_accepted(route, parent, field, "Conflicted", text)
+            return
+        for bound, hosts in free:
+            attached_routes = self._at[bound.name, route.kind]
+            if not attached_routes or attached_routes[-1].document is not route:
+                attached_routes.append(_AtListener(route, hosts))
+        self._record_accepted(route, parent, field, "Accepted")
+        self._record_resolved_refs(BackendValidator(route, self._grants), parent)
+
+    def _allows(self, bound: BoundListener, route: AnyDocument) -> bool:
+        listener = bound.listener
+        return route.kind in listener.kinds and self._listeners.admits(
+            listener.namespaces, route, bound.owner
+        )
+
+    def _conflicting_route(
+        self, bound: BoundListener, route: Document[Route], hosts: tuple[str, ...]
+    ) -> str:
+        """Returns the name of an older route that conflicts with this one, or an empty string. An
+        HTTPRoute and a GRPCRoute cannot share a hostname on a listener."""
+        for kind in _OF_REQUESTS if route.kind in _OF_REQUESTS else ():
+            for each in self._at[bound.name, kind] if kind is not route.kind else ():
+                if any(_overlap(one, other) for one in hosts for other in each.hosts):
+                    return str(each.document)
+        return ""
+
+    def _served(self, bound: BoundListener) -> Iterator[Document[VirtualService]]:
+        """Yields the VirtualServices of a listener, by hostname."""
+        listener = bound.listener
+        routes = [each for kind in listener.kinds for each in self._at[bound.name, Kind(kind)]]
+        if listener.protocol.is_http or listener.protocol is Protocol.HTTPS:
+            yield from self._for_requests(bound, routes)
+            return
+        for route, hosts in routes:
+            targets = connections_to(BackendValidator(route, self._grants), route.spec.rules[0])
+            passes = listener.tls and listener.tls.mode is ServerTlsMode.PASSTHROUGH
+            named = StreamRoute((StreamMatch(hosts),) if passes else (), targets)
+            tls, tcp = ((named,), ()) if passes else ((), (named,))
+            names = tuple(map(Host, hosts))
+            yield _generated_resource(
+                [route], VirtualService(names, (bound.name,), tls=tls, tcp=tcp)
+            )
+
+    def _for_requests(
+        self, bound: BoundListener, routes: list[_AtListener]
+    ) -> Iterator[Document[VirtualService]]:
+        listener = bound.listener
+        scheme = "https" if listener.protocol.is_encrypted else "http"
+        others = [each.hostname or "*" for each in self._listeners.siblings(bound)]
+        own = listener.hostname or "*"
+        by_host: dict[str, list[Document[Route]]] = defaultdict(list)
+        for each in routes:
+            for host in each.hosts:
+                by_host[host].append(each.document)
+        for host in dict.fromkeys((*(host for each in routes for host in each.hosts), own)):
+            if any(covers(other, host) and covers(own, other) and other != own for other in others):
+                continue  # another listener has a more specific hostname
+            attached: dict[bytes, Attached] = {}
+            for rank, name in enumerate(_covering_names(host)):
+                for document in by_host.get(name, ()):
+                    usable = BackendValidator(document, self._grants)
+                    found = Attached(usable, 0, rank, scheme, listener.port)
+                    attached.setdefault(document.key, found)
+            documents: list[AnyDocument] = [each.usable.document for each in attached.values()]
+            routes_here = http_routes(attached.values())
+            if not attached and any(covers(other, host) for other in others):
+                # Otherwise the less specific listener would get these requests.
+                documents, routes_here = [bound.gateway], (no_route(),)
+            if documents:
+                yield _generated_resource(
+                    documents, VirtualService((Host(host),), (bound.name,), routes_here)
+                )
+
+    # ---- in the mesh ---------------------------------------------------------------------------
+
+    def _attach_to_service(
+        self, route: Document[Route], parent: Parent, host: Host, field: str
+    ) -> None:
+        if route.kind is Kind.UDP_ROUTE:
+            text = "sidecars do not proxy UDP; applications send datagrams directly to the service"
+            self._record_accepted(route, parent, field, "UnsupportedValue", text)
+            return
+        port = parent.port
+        if parent.section:
+            named = self._services.get(DocumentName(parent.to.namespace, parent.to.name))
+            ports = named.spec.ports if named else ()
+            port = next((each.number for each in ports if each.name == parent.section), 0)
+            if not port or parent.port not in (0, port):
+                text = (
+                    f"no Service resource defines a port named {parent.section}; set port instead"
+                )
+                self._record_accepted(route, parent, field, "NoMatchingParent", text)
+                return
+        self._parent_fields[route.key, host, port] = field
+        is_own = parent.to.namespace == route.name.namespace
+        self._inside[host, "" if is_own else route.name.namespace].append((route, port))
+        self._record_accepted(route, parent, field, "Accepted")
+        self._record_resolved_refs(BackendValidator(route), parent)
+
+    def _record_grpc_conflicts(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
+        """Records a conflict for each HTTPRoute that shares a port with a GRPCRoute."""
+        calls = {port: route for route, port in found if route.kind is Kind.GRPC_ROUTE}
+        for route, port in found if calls else ():
+            other = calls.get(0) or calls.get(port)
+            if other and route.kind is Kind.HTTP_ROUTE:
+                text = f"{other} takes precedence on the same port"
+                field = self._parent_fields[route.key, host, port]
+                self._conditions.append(
+                    ResourceCondition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
+                )
+
+    def _for_callers(self) -> Iterator[Document[VirtualService]]:
+        """Yields the VirtualService of each service, for all callers or for one namespace."""
+        for (host, namespace), found in self._inside.items():
+            self._record_grpc_conflicts(host, found)
+            routes = VirtualService(
+                (host,),
+                http=_inside_http(found),
+                tcp=tuple(_inside_tcp(found)),
+                export_to=(namespace,) if namespace else ALL_NAMESPACES,
+            )
+            yield _generated_resource((route for route, _ in found), routes)
+
+
+def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, ...]:
+    """Merges the HTTP and gRPC routes of a service. A GRPCRoute overrides all HTTPRoutes on its
+    port. If there is neither kind, the TCP and TLS routes also apply to requests."""
+    by_kind = {
+        kind: [
+            Attached(BackendValidator(route), port) for route, port in found if route.kind is kind
+        ]
+        for kind in _OF_REQUESTS
+    }
+    calls, requests = by_kind[Kind.GRPC_ROUTE], by_kind[Kind.HTTP_ROUTE]
+    taken = {each.port for each in calls}
+    if not calls and not requests:
+        return tuple(
+            HttpRoute(match=(HttpMatch(port=port),) if port else (), route=each.route)
+            for (_, port), each in zip(found, _inside_tcp(found), strict=True)
+        )
+    if not requests or 0 in taken:
+        return http_routes(calls)
+    ends = tuple(map(no_route, sorted(taken)))
+    return (*http_routes(calls), *ends, *http_routes(requests))
+
+
+def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRoute]:
+    for route, port in found:
+        if route.kind not in _OF_REQUESTS:
+            targets = connections_to(BackendValidator(route), route.spec.rules[0])
+            yield StreamRoute((StreamMatch(port=port),) if port else (), targets)
+
+
+# ---- helpers ------------------------------------------------------------------------------------
+
+
+def _field_of(rule: Rule, backend_at: int) -> str:
+    return "filters" if rule.has_extension else f"backendRefs[{backend_at}]"
+
+
+def _common(bound: BoundListener, route: Document[Route]) -> tuple[str, ...]:
+    """Returns the intersection of a listener's and a route's hostnames, keeping the more specific
+    of two overlapping names."""
+    own = bound.listener.hostname or "*"
+    names = route.spec.hostnames or ("*",)
+    if bound.listener.protocol in (Protocol.TCP, Protocol.UDP):
+        return ("*",)
+    overlapping = [name if covers(own, name) else own for name in names if _overlap(own, name)]
+    return tuple(dict.fromkeys(overlapping))
+
+
+def _overlap(one: str, other: str) -> bool:
+    return covers(one, other) or covers(other, one)
+
+
+def _covering_names(host: str) -> Iterator[str]:
+    """Yields all patterns that match a host, most specific first."""
+    yield host
+    for at, letter in enumerate(host):
+        if letter == "." and f"*{host[at:]}" != host:
+            yield f"*{host[at:]}"
+    if host != "*":
+        yield "*"
+
+
+def _merged_annotations(notes: Iterable[GatewayAnnotations]) -> GatewayAnnotations:
+    """Combines the annotations of several routes: the first API key override, all open routes, and
+    maintenance only if all have it. Each route also keeps its own annotations."""
+    found = list(notes)
+    return GatewayAnnotations(
+        next((each.is_open for each in found if each.is_open is not None), None),
+        tuple(name for each in found for name in each.open_routes),
+        maintenance=found[0].maintenance if found and all(it.maintenance for it in found) else "",
+    )
+
+
+def _generated_resource(
+    documents: Iterable[AnyDocument], service: VirtualService
+) -> Document[VirtualService]:
+    """Wraps a generated VirtualService in a resource named after its oldest source."""
+    parts = by_age({each.key: each for each in documents}.values())
+    first = parts[0]
+    notes = _merged_annotations(each.spec.notes for each in parts if isinstance(each.spec, Route))
+    return Document(
+        first.kind,
+        first.name,
+        replace(service, notes=notes),
+        first.written,
+        first.created,
+        parts=tuple(parts),
+    )

@@ -1,0 +1,100 @@
+"""Resolves BackendTLSPolicies and the client certificates of gateways.
+
+A policy for one port takes precedence over one for the whole Service. Among conflicting policies,
+the oldest wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Final, TypeAlias
+
+from kvstore.extensions.mesh.credentials import Credential, CredentialUse
+from kvstore.extensions.mesh.gateway import Gateway
+from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
+from kvstore.extensions.mesh.gateway_api.grants import Grants
+from kvstore.extensions.mesh.gateway_api.values import (
+    GROUP,
+    BackendTlsPolicy,
+    Grantee,
+    KubernetesGateway,
+)
+from kvstore.extensions.mesh.model import AnyDocument, Document, of_kind
+from kvstore.extensions.mesh.names import DocumentName
+
+__all__ = ("Encryption", "client_certificates_of", "encryption_of")
+
+_UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
+"""Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
+_CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))
+
+Encryption: TypeAlias = Mapping[str, Mapping[str, Document[BackendTlsPolicy]]]
+"""Policies by host and port name. An empty name means all ports."""
+
+
+def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[ResourceCondition]]:
+    """Indexes the policies, which must be sorted oldest first, and returns their conditions."""
+    found: dict[str, dict[str, Document[BackendTlsPolicy]]] = {}
+    conditions: list[ResourceCondition] = []
+    documents = list(documents)
+    grants = Grants(documents)
+    for document in of_kind(documents, BackendTlsPolicy):
+        conditions += _add_policy(_restricted(document, grants, conditions), found)
+    return found, conditions
+
+
+def _restricted(
+    document: Document[BackendTlsPolicy], grants: Grants, conditions: list[ResourceCondition]
+) -> Document[BackendTlsPolicy]:
+    """Returns the policy without access to a CA bundle that it may not use."""
+    tls = document.spec.tls
+    grantee = Grantee(GROUP, "BackendTLSPolicy", document.name.namespace)
+    for each in document.spec.authorities:
+        if (each.group, each.kind) not in _CA_KINDS:
+            tls = replace(tls, is_unresolved=True)
+        elif not grants.allow(grantee, each):
+            tls = replace(tls, namespace="")
+            text = (
+                f"no ReferenceGrant permits {each}, so only a shared CA bundle of that name is used"
+            )
+            field = "spec.validation.caCertificateRefs"
+            conditions.append(
+                ResourceCondition(document.key, "", RESOLVED, False, "RefNotPermitted", text, field)
+            )
+    return replace(document, spec=replace(document.spec, tls=tls))
+
+
+def client_certificates_of(
+    listeners: Iterable[Document[Gateway]], documents: Iterable[AnyDocument]
+) -> dict[DocumentName, Credential]:
+    """Returns the client certificate of each translated listener whose Gateway names one."""
+    grants = Grants(documents)
+    found = {}
+    for listener in listeners:
+        (gateway,) = of_kind(listener.parts, KubernetesGateway)
+        if secret := gateway.spec.client_certificate:
+            grantee = Grantee(GROUP, "Gateway", gateway.name.namespace)
+            is_usable = (secret.group, secret.kind) == ("", "Secret") and grants.allow(
+                grantee, secret
+            )
+            credential = _UNRESOLVED._replace(namespace=secret.namespace, name=secret.name)
+            found[listener.name] = credential if is_usable else _UNRESOLVED
+    return found
+
+
+def _add_policy(
+    document: Document[BackendTlsPolicy], found: dict[str, dict[str, Document[BackendTlsPolicy]]]
+) -> Iterator[ResourceCondition]:
+    for at, target in enumerate(document.spec.targets):
+        if target.host is None:
+            continue
+        by_port = found.setdefault(target.host.name, {})
+        first = by_port.setdefault(target.section, document)
+        is_first, reason, text = first is document, "Accepted", ""
+        if not is_first:
+            reason, text = "Conflicted", f"the older {first} targets the same port"
+        field = f"spec.targetRefs[{at}]"
+        yield ResourceCondition(
+            document.key, str(target.to), ACCEPTED, is_first, reason, text, field
+        )

@@ -1,0 +1,456 @@
+"""Schemas of HTTPRoute, GRPCRoute, TLSRoute, TCPRoute and UDPRoute."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.gateway_api.filter_fields import (
+    BACKEND,
+    GRPC_FILTERS,
+    HTTP_FILTERS,
+    combine_filters,
+)
+from kvstore.extensions.mesh.gateway_api.reference_fields import (
+    HOSTNAME,
+    OBJECT_NAME,
+    PARENT,
+    STREAM_BACKEND,
+)
+from kvstore.extensions.mesh.gateway_api.values import Backend, RankedMatch, Route, Rule
+from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, Retries
+from kvstore.extensions.mesh.schema.fields import (
+    Field,
+    FieldError,
+    ListOf,
+    Message,
+    PresentFields,
+    Reader,
+    Scalar,
+)
+from kvstore.extensions.mesh.schema.formats import check_regex
+from kvstore.extensions.mesh.schema.scalars import (
+    DURATION_OR_NONE,
+    HEADER,
+    TEXT,
+    choice,
+    number,
+    one_line,
+)
+
+__all__ = ("GRPC_ROUTE", "HTTP_ROUTE", "TCP_ROUTE", "TLS_ROUTE", "UDP_ROUTE")
+
+_PERSISTENCE: Final = "use a DestinationRule with loadBalancer.consistentHash.httpCookie"
+_DEFAULT_GATEWAYS: Final = "list the Gateways in parentRefs"
+
+# ---- matches ------------------------------------------------------------------------------------
+
+
+_HOW: Final = choice({"Exact": Match.EXACT, "RegularExpression": Match.REGEX})
+
+
+def _value_message(title: str, name: Scalar) -> Message:
+    def make(name: str, value: str, how: Match = Match.EXACT) -> tuple[str, StringMatch]:
+        if how is Match.REGEX:
+            check_regex(value)
+        return name, StringMatch(how, value)
+
+    return Message(
+        title,
+        "",
+        make,
+        (
+            Field("name", name, "", required=True),
+            Field("value", TEXT, "value to match", required=True),
+            Field("type", _HOW, "default `Exact`", "how"),
+        ),
+    )
+
+
+_HEADER_MATCH: Final = _value_message("HTTPHeaderMatch", HEADER)
+_PARAMETER_MATCH: Final = _value_message("HTTPQueryParamMatch", TEXT)
+
+
+def _first(pairs: tuple[tuple[str, StringMatch], ...]) -> dict[str, StringMatch]:
+    """Returns the matchers by name. For a duplicate name, the first one wins."""
+    return dict(reversed(pairs))
+
+
+class _Path(NamedTuple):
+    how: Match = Match.PREFIX
+    text: str = "/"
+
+
+_ALL_PATHS: Final = _Path()
+
+
+def _path(how: Match = Match.PATH, value: str = "/") -> _Path:
+    if how is Match.REGEX:
+        check_regex(value)
+        return _Path(how, value)
+    if not value.startswith("/") or set(value) & {"?", "#"}:
+        raise FieldError(
+            "value", f"invalid path {value:.60}: must start with a slash and contain no ? or #"
+        )
+    if how is Match.PATH:
+        # A trailing slash is ignored.
+        value = value.rstrip("/")
+        return _Path(Match.PATH, value) if value else _ALL_PATHS
+    return _Path(how, value)
+
+
+_PATH: Final = Message(
+    "HTTPPathMatch",
+    "Excludes the query.",
+    _path,
+    (
+        Field(
+            "type",
+            choice(
+                {
+                    "PathPrefix": Match.PATH,
+                    "Exact": Match.EXACT,
+                    "RegularExpression": Match.REGEX,
+                }
+            ),
+            "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
+            "how",
+        ),
+        Field("value", Scalar("string", lambda node, _: one_line(node.text())), "the path"),
+    ),
+)
+_ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
+"""Precedence by match type. The specification leaves that of regular expressions to the
+implementation."""
+
+
+def _http_match(
+    path: _Path = _ALL_PATHS,
+    headers: tuple[tuple[str, StringMatch], ...] = (),
+    query_params: tuple[tuple[str, StringMatch], ...] = (),
+    method: str = "",
+) -> RankedMatch:
+    found = HttpMatch(
+        uri=StringMatch(path.how, path.text),
+        headers=_first(headers),
+        query_params=_first(query_params),
+        method=StringMatch(Match.EXACT, method) if method else None,
+    )
+    rank = (_ORDER[path.how], -len(path.text), not method)
+    return RankedMatch(found, (*rank, -len(found.headers), -len(found.query_params)))
+
+
+_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
+_HTTP_MATCH: Final = Message(
+    "HTTPRouteMatch",
+    "Within one entry, all conditions must hold.",
+    _http_match,
+    (
+        Field("path", _PATH, "default: any path"),
+        Field("headers", ListOf(_HEADER_MATCH), "headers"),
+        Field("queryParams", ListOf(_PARAMETER_MATCH), "query parameters"),
+        Field("method", choice({each: each for each in _METHODS}), "HTTP method"),
+    ),
+)
+
+
+class _Call(NamedTuple):
+    how: Match = Match.EXACT
+    service: str = ""
+    method: str = ""
+
+
+_ALL_CALLS: Final = _Call()
+
+
+def _call(how: Match = Match.EXACT, service: str = "", method: str = "") -> _Call:
+    if how is Match.REGEX:
+        for text in filter(None, (service, method)):
+            check_regex(text)
+    elif "/" in service + method:
+        raise ValueError("service and method names must not contain a slash")
+    return _Call(how, service, method)
+
+
+_CALL: Final = Message(
+    "GRPCMethodMatch",
+    "",
+    _call,
+    (
+        Field("type", _HOW, "default `Exact`", "how"),
+        Field("service", TEXT, "`shop.Payment`; default: any"),
+        Field("method", TEXT, "`Pay`; default: any"),
+    ),
+    some_of=(("service", "method"),),
+)
+
+
+def _grpc_match(
+    method: _Call = _ALL_CALLS, headers: tuple[tuple[str, StringMatch], ...] = ()
+) -> RankedMatch:
+    how, service, name = method
+    if how is Match.REGEX or (name and not service):
+        escape = re.escape if how is Match.EXACT else str
+        parts = (escape(service) or "[^/]+", escape(name) or "[^/]+")
+        uri = StringMatch(Match.REGEX, f"/{parts[0]}/{parts[1]}")
+    elif name:
+        uri = StringMatch(Match.EXACT, f"/{service}/{name}")
+    else:
+        uri = StringMatch(Match.PATH, f"/{service}") if service else StringMatch(Match.PREFIX, "/")
+    found = HttpMatch(uri=uri, headers=_first(headers))
+    order = 0 if how is Match.EXACT else 1
+    return RankedMatch(found, (order, -len(service), -len(name), -len(found.headers)))
+
+
+_GRPC_MATCH: Final = Message(
+    "GRPCRouteMatch",
+    "Within one entry, all conditions must hold.",
+    _grpc_match,
+    (
+        Field("method", _CALL, "gRPC method"),
+        Field("headers", ListOf(_HEADER_MATCH), "metadata"),
+    ),
+)
+
+# ---- rules --------------------------------------------------------------------------------------
+
+
+def _status(node: SourceNode, _reader: Reader) -> int:
+    found = node.number()
+    if not 400 <= found <= 599:
+        raise ValueError(f"{found} is not an HTTP error status; must be between 400 and 599")
+    return found
+
+
+_RETRY_ON: Final = ("connect-failure", "refused-stream", "reset")
+
+
+def _retry(
+    codes: tuple[int, ...] = (), attempts: int = DEFAULT_RETRIES.attempts, backoff_ms: int = 0
+) -> Retries:
+    conditions = (*_RETRY_ON, "retriable-status-codes") if codes else _RETRY_ON
+    return Retries(attempts, 0, conditions, codes, backoff_ms)
+
+
+_RETRY: Final = Message(
+    "HTTPRouteRetry",
+    "Connection errors are always retried.",
+    _retry,
+    (
+        Field("codes", ListOf(Scalar("status code", _status, SourceNode.number)), "400 to 599"),
+        Field("attempts", number(1), "number of retries; default 2"),
+        Field("backoff", DURATION_OR_NONE, "initial backoff, which grows; default 25ms"),
+    ),
+)
+
+
+class _Timeouts(NamedTuple):
+    request_ms: int = 0
+    backend_request_ms: int = 0
+
+
+_NO_TIMEOUTS: Final = _Timeouts()
+
+
+def _check_timeouts(found: _Timeouts, _present: PresentFields) -> None:
+    if found.request_ms and found.backend_request_ms > found.request_ms:
+        raise FieldError("backendRequest", "must not exceed the request timeout")
+
+
+_TIMEOUTS: Final = Message(
+    "HTTPRouteTimeouts",
+    "`0s` means no limit.",
+    _Timeouts,
+    (
+        Field("request", DURATION_OR_NONE, "whole request, including retries"),
+        Field("backendRequest", DURATION_OR_NONE, "per attempt"),
+    ),
+    check=_check_timeouts,
+)
+
+
+def _http_rule(
+    name: str = "",
+    matches: tuple[RankedMatch, ...] = (),
+    filters: tuple[tuple[str, Any], ...] = (),
+    backend_refs: tuple[Backend, ...] = (),
+    timeouts: _Timeouts = _NO_TIMEOUTS,
+    retry: Retries = DEFAULT_RETRIES,
+) -> Rule:
+    found = combine_filters(filters)
+    matches = matches or (_http_match(),)
+    if found.extension:
+        return Rule(HttpRoute(name), matches, (found.extension,), has_extension=True)
+    retries = replace(retry, per_try_timeout_ms=timeouts.backend_request_ms)
+    return Rule(
+        HttpRoute(
+            name,
+            redirect=found.redirect,
+            rewrite=found.rewrite,
+            timeout_ms=timeouts.request_ms,
+            retries=retries,
+            cors_policy=found.cors,
+            headers=found.headers,
+        ),
+        matches,
+        backend_refs,
+        found.mirrors,
+    )
+
+
+def _check_http_rule(rule: Rule, present: PresentFields) -> None:
+    redirect, rewrite = rule.http.redirect, rule.http.rewrite
+    if redirect and rule.backends:
+        raise FieldError("backendRefs", "cannot be combined with a RequestRedirect filter")
+    prefix = (redirect and redirect.prefix_rewrite) or (rewrite and rewrite.uri)
+    if prefix and any(
+        each.match.uri and each.match.uri.how not in (Match.PATH, Match.PREFIX)
+        for each in rule.matches
+    ):
+        raise FieldError("filters", "ReplacePrefixMatch requires a PathPrefix in every match")
+    if not rule.backends and redirect is None:
+        present.warn("backendRefs", "the rule has no backend or redirect, so requests get a 500")
+
+
+_NAME: Final = Field("name", OBJECT_NAME, "used in metrics and logs")
+_MATCHES: Final = "alternative matches; default: all requests"
+_HTTP_RULE: Final = Message(
+    "HTTPRouteRule",
+    "The most specific match wins, across rules and routes.",
+    _http_rule,
+    (
+        _NAME,
+        Field("matches", ListOf(_HTTP_MATCH), _MATCHES),
+        Field("filters", HTTP_FILTERS, "request processing"),
+        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
+        Field("timeouts", _TIMEOUTS, "time limits"),
+        Field("retry", _RETRY, "retry policy"),
+        Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
+    ),
+    check=_check_http_rule,
+)
+
+
+def _grpc_rule(matches: tuple[RankedMatch, ...] = (), **values: Any) -> Rule:
+    return _http_rule(matches=matches or (_grpc_match(),), **values)
+
+
+_GRPC_RULE: Final = Message(
+    "GRPCRouteRule",
+    "The most specific match wins, across rules and routes.",
+    _grpc_rule,
+    (
+        _NAME,
+        Field("matches", ListOf(_GRPC_MATCH), _MATCHES),
+        Field("filters", GRPC_FILTERS, "request processing"),
+        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
+        Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
+    ),
+    check=_check_http_rule,
+)
+
+
+def _stream_rule(name: str = "", backend_refs: tuple[Backend, ...] = ()) -> Rule:
+    return Rule(HttpRoute(name), (), backend_refs)
+
+
+_STREAM_RULE: Final = Message(
+    "TCPRouteRule",
+    "Splits connections among the backends.",
+    _stream_rule,
+    (
+        _NAME,
+        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "weighted backends", required=True),
+    ),
+)
+
+_UDP_BACKENDS_MAX: Final = 16
+"""The specification's limit. The size of a UDP listener grows with it."""
+_DATAGRAM_RULE: Final = Message(
+    "UDPRouteRule",
+    "Assigns senders to backends by a hash of their address and port.",
+    _stream_rule,
+    (
+        _NAME,
+        Field(
+            "backendRefs", ListOf(STREAM_BACKEND, 1, _UDP_BACKENDS_MAX), "by weight", required=True
+        ),
+    ),
+)
+
+# ---- the resources ------------------------------------------------------------------------------
+
+
+def _route(
+    parent_refs: Any = (), hostnames: tuple[str, ...] = (), rules: tuple[Rule, ...] = ()
+) -> Route:
+    return Route(parent_refs, hostnames, rules)
+
+
+def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
+    return _route(rules=rules or (_http_rule(),), **values)
+
+
+def _check_route(route: Route, present: PresentFields) -> None:
+    if not route.parents:
+        present.warn("parentRefs", "the route has no parent, so it has no effect")
+    names = [rule.http.name for rule in route.rules if rule.http.name]
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise FieldError("rules", f"duplicate rule name {duplicate}")
+    if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
+        present.warn(
+            "hostnames",
+            "hostnames are ignored with a Service parent; match on the host header instead",
+        )
+
+
+_COMMON: Final = (
+    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services"),
+    Field("useDefaultGateways", TEXT, "", unsupported=_DEFAULT_GATEWAYS),
+)
+_HOSTNAMES: Final = Field(
+    "hostnames", ListOf(HOSTNAME), "`shop.example.com`, `*.example.com`; default: the listener's"
+)
+
+
+def _message(title: str, text: str, make: Any, *fields: Field) -> Message:
+    return Message(title, text, make, (*_COMMON, *fields), check=_check_route)
+
+
+HTTP_ROUTE: Final = _message(
+    "HTTPRoute",
+    "Routes HTTP requests at a Gateway, or from mesh clients to a Service.",
+    _http_route,
+    _HOSTNAMES,
+    Field("rules", ListOf(_HTTP_RULE), "unmatched requests get 404"),
+)
+GRPC_ROUTE: Final = _message(
+    "GRPCRoute",
+    "Routes gRPC calls, like an HTTPRoute.",
+    _http_route,
+    _HOSTNAMES,
+    Field("rules", ListOf(_GRPC_RULE), "unmatched calls get 404"),
+)
+TLS_ROUTE: Final = _message(
+    "TLSRoute",
+    "Routes TLS connections by SNI.",
+    _route,
+    _HOSTNAMES,
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
+)
+TCP_ROUTE: Final = _message(
+    "TCPRoute",
+    "Routes TCP connections.",
+    _route,
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
+)
+UDP_ROUTE: Final = _message(
+    "UDPRoute",
+    "Routes UDP datagrams. A sender stays with its instance until it is idle for a minute. "
+    "Supported only at gateways, on ports to which no AuthorizationPolicy applies.",
+    _route,
+    Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", required=True),
+)

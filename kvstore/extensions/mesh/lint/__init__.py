@@ -1,0 +1,57 @@
+"""Warns about configuration that is valid but probably unintended.
+
+`check` analyzes all resources together with the registry's contents. It also repeats the warnings
+that were found while parsing each resource (`Document.remarks`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from kvstore.extensions.mesh.lint.access import check_access
+from kvstore.extensions.mesh.lint.authorizers import check_authorizers
+from kvstore.extensions.mesh.lint.credentials import check_credentials
+from kvstore.extensions.mesh.lint.endpoint_slices import check_endpoint_slices
+from kvstore.extensions.mesh.lint.entries import check_entries
+from kvstore.extensions.mesh.lint.gateway import check_gateways
+from kvstore.extensions.mesh.lint.gateway_api import check_gateway_api
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.routes import check_routes
+from kvstore.extensions.mesh.lint.rules import check_rules
+from kvstore.extensions.mesh.lint.targets import ClientType, unsupported
+from kvstore.extensions.mesh.lint.warning import LintWarning
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.names import DOMAIN, Scope
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.workloads import ServiceView
+
+__all__ = ("LintWarning", "ClientType", "check", "unsupported")
+
+
+def check(
+    documents: Iterable[AnyDocument], services: Iterable[ServiceView], domain: str = DOMAIN
+) -> list[LintWarning]:
+    """Returns the warnings for all active resources, in resource order. `services` must contain
+    every registered service."""
+    policies = Policies(documents, Scope(domain=domain))
+    directory = HostDirectory(policies, services)
+    found = {(each.document.key, each.field, each.text): each for each in _all(policies, directory)}
+    order = {each.key: at for at, each in enumerate(policies.documents)}
+    return sorted(found.values(), key=lambda advice: order[advice.document.key])
+
+
+def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
+    for document in policies.documents:
+        for remark in document.remarks:
+            yield LintWarning(document, *remark)
+    for document, remark in policies.notes:
+        yield LintWarning(document, *remark)
+    yield from check_routes(policies, directory)
+    yield from check_rules(policies, directory)
+    yield from check_entries(policies, directory)
+    yield from check_endpoint_slices(policies, directory)
+    yield from check_access(policies, directory)
+    yield from check_authorizers(policies, directory)
+    yield from check_gateways(policies, directory)
+    yield from check_gateway_api(policies, directory)
+    yield from check_credentials(policies, directory)

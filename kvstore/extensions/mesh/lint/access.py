@@ -1,0 +1,186 @@
+"""Warnings about security policies, such as selectors that match nothing and callers without an
+identity."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, TypeAlias
+from urllib.parse import urlsplit
+
+from kvstore.extensions.mesh.access import (
+    Action,
+    AuthorizationPolicy,
+    AuthorizationRule,
+    PeerAuthentication,
+    RequestAuthentication,
+)
+from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Match, protocol_of
+from kvstore.extensions.mesh.egress_policy import EgressPolicy
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.requests import check_requests
+from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values
+from kvstore.extensions.mesh.model import AnyDocument, Document
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.precedence import authorization_policies_of
+from kvstore.model.names import ServiceName
+
+__all__ = ("check_access", "without_keys")
+
+_SecurityPolicy: TypeAlias = (
+    PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy
+)
+_PROTECTS_NOTHING: Final = "the policy protects nothing"
+_NO_EFFECT: Final = "the resource has no effect"
+_ACCOUNT: Final = re.compile(r"[^/]+/ns/([^/]+)/sa/([^/]+)")
+
+
+def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
+    """Yields all warnings about security policies."""
+    security_policies: list[Document[_SecurityPolicy]] = [
+        *policies.peer_authentications,
+        *policies.authorization_policies,
+        *policies.request_authentications,
+        *policies.egress_policies,
+    ]
+    for each in security_policies:
+        if text := _unmatched_selector(each, directory):
+            name = "workloadSelector" if isinstance(each.spec, EgressPolicy) else "selector"
+            yield LintWarning(each, f"spec.{name}" if each.spec.selector else "", text)
+    yield from _check_older(policies)
+    for document in policies.authorization_policies:
+        yield from check_requests(document)
+        for at, rule in enumerate(document.spec.rules):
+            for text in _check_rule(document, rule, directory):
+                yield LintWarning(document, f"spec.rules[{at}]", text)
+    for found in policies.request_authentications:
+        yield from without_keys(found)
+        yield from _with_plaintext_keys(found)
+        if found.spec.jwt_rules and not _requires_token(found, policies):
+            yield LintWarning(
+                found,
+                "spec.jwtRules",
+                "requests without a token are allowed; to require one, add an AuthorizationPolicy "
+                'with action: DENY and rules: [{from: [{source: {notRequestPrincipals: ["*"]}}]}]',
+            )
+
+
+def without_keys(document: AnyDocument) -> Iterator[LintWarning]:
+    """Yields a warning for each issuer whose signing keys cannot be located."""
+    spec = document.spec
+    for at, rule in enumerate(spec.jwt_rules if isinstance(spec, RequestAuthentication) else ()):
+        if not rule.has_keys:
+            text = "cannot verify tokens without the issuer's keys; add jwksUri"
+            yield LintWarning(document, f"spec.jwtRules[{at}]", text)
+
+
+def _with_plaintext_keys(document: Document[RequestAuthentication]) -> Iterator[LintWarning]:
+    """Yields a warning for each issuer whose keys are fetched in plaintext."""
+    for at, rule in enumerate(document.spec.jwt_rules):
+        uri = rule.jwks_uri or (rule.issuer if rule.is_discovered else "")
+        host = urlsplit(uri).hostname or ""
+        if uri.startswith("http:") and not (host == "localhost" or host.startswith("127.")):
+            field = "jwksUri" if rule.jwks_uri else "issuer"
+            text = (
+                "the keys are fetched without TLS, so a man-in-the-middle can replace them and "
+                "forge tokens; use https"
+            )
+            yield LintWarning(document, f"spec.jwtRules[{at}].{field}", text)
+
+
+def _namespace_of(document: AnyDocument) -> str:
+    """Returns the namespace to which a policy applies, or an empty string for all. A
+    PeerAuthentication or Sidecar with a selector applies only in its own namespace."""
+    spec = document.spec
+    is_local = isinstance(spec, PeerAuthentication | EgressPolicy) and spec.selector
+    is_mesh_wide = document.name.namespace == ROOT_NAMESPACE and not is_local
+    return "" if is_mesh_wide else document.name.namespace
+
+
+def _unmatched_selector(document: Document[_SecurityPolicy], directory: HostDirectory) -> str:
+    """Returns a warning if a policy selects no instance, or an empty string."""
+    namespace, selector = _namespace_of(document), document.spec.selector
+    if GATEWAY_NAME in selector:
+        return ""  # see `gateway_api`
+    if directory.matching(namespace, selector):
+        return ""
+    effect = _NO_EFFECT if isinstance(document.spec, EgressPolicy) else _PROTECTS_NOTHING
+    candidates = directory.within(namespace)
+    where = f"in {namespace}" if namespace else "in any namespace"
+    if candidates.workloads:
+        return (
+            f"{effect}: it matches no instance {where}; "
+            f"{describe_label_values(selector, candidates)}"
+        )
+    if selector or directory.matching("", {}):
+        return f"{effect}: no instance is registered {where}"
+    return ""
+
+
+def _check_older(policies: Policies) -> Iterator[LintWarning]:
+    seen: dict[tuple[str, frozenset[tuple[str, str]]], Document[PeerAuthentication]] = {}
+    for each in policies.peer_authentications:
+        key = (each.name.namespace, frozenset(each.spec.selector.items()))
+        older = seen.setdefault(key, each)
+        if older is not each:
+            text = f"policy is ignored: the older {older.name} selects the same instances"
+            yield LintWarning(each, "", text)
+
+
+def _check_rule(
+    document: Document[AuthorizationPolicy], rule: AuthorizationRule, directory: HostDirectory
+) -> Iterator[str]:
+    denies = document.spec.action is not Action.ALLOW
+    verb = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "checks")
+    for name in _accounts(rule) if document.spec.action is not Action.AUDIT else ():
+        service = directory.services.get(name)
+        without_identity = (
+            [each for each in service.workloads if not each.identity] if service else []
+        )
+        if service is None:
+            yield f"the rule {verb} service {name}, which is not registered"
+        elif without_identity:
+            denial = "are denied" if _has_no_http_port(document, directory) else "get a 403"
+            effect = "the rule does not match them" if denies else f"their requests {denial}"
+            yield (
+                f"{len(without_identity)} of {len(service.workloads)} instances of {name} have no "
+                f"identity, so {effect}; start them with a sidecar"
+            )
+    if not any(operation.is_http for operation in rule.operations):
+        return
+    if _has_no_http_port(document, directory):
+        effect = (
+            "never matches" if document.spec.action is Action.ALLOW else "matches every connection"
+        )
+        yield f"the selected instances have no HTTP port, so the rule {effect}"
+
+
+def _has_no_http_port(document: Document[AuthorizationPolicy], directory: HostDirectory) -> bool:
+    workloads = directory.matching(_namespace_of(document), document.spec.selector)
+    ports = {name for each in workloads for name in each.ports}
+    return bool(ports) and not any(protocol_of(name).is_http for name in ports)
+
+
+def _accounts(rule: AuthorizationRule) -> Iterator[ServiceName]:
+    """Yields the services that a rule names without wildcards."""
+    for source in rule.sources:
+        yield from source.service_accounts
+        for principal in source.principals:
+            found = _ACCOUNT.fullmatch(principal.text)
+            if principal.how is Match.EXACT and found:
+                yield ServiceName(found[1], found[2])
+
+
+def _requires_token(found: Document[RequestAuthentication], policies: Policies) -> bool:
+    """Returns whether any AuthorizationPolicy for the same workloads matches on JWT attributes."""
+    for policy in authorization_policies_of(
+        policies, found.name.namespace, found.spec.selector or {}
+    ):
+        for rule in policy.spec.rules:
+            sources = rule.sources
+            if any(each.request_principals or each.not_request_principals for each in sources):
+                return True
+            if any(each.key.startswith("request.auth.") for each in rule.conditions):
+                return True
+    return False

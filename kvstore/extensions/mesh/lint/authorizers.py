@@ -1,0 +1,106 @@
+"""Warnings about CUSTOM policies whose provider cannot be called, or is called only after a server
+greeting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, Operation
+from kvstore.extensions.mesh.common_types import Protocol, protocol_of
+from kvstore.extensions.mesh.gateway import Server, ServerTlsMode
+from kvstore.extensions.mesh.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
+from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.protocols import sends_greeting
+
+__all__ = ("check_authorizers",)
+
+
+def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
+    """Yields all warnings about authorizers."""
+    for document in policies.authorization_policies:
+        is_custom = document.spec.action is Action.CUSTOM
+        if is_custom and (text := _unusable_provider(document, policies, directory)):
+            yield LintWarning(document, "spec.provider.name", text)
+        elif is_custom and (ports := _greeting_ports(document, policies, directory)):
+            text = (
+                f"the server speaks first on port {format_list(map(str, ports))}, so clients can "
+                f"read its greeting before {document.spec.provider} is called; if the greeting is "
+                "confidential, also restrict the port by principals"
+            )
+            yield LintWarning(document, "spec.action", text)
+    settings = policies.settings_document
+    for at, each in enumerate(settings.spec.extension_providers if settings else ()):
+        if settings and each.authorizer and directory.lookup(each.authorizer.service) is None:
+            provider_field = (
+                "envoyExtAuthzHttp" if each.envoy_ext_authz_http else "envoyExtAuthzGrpc"
+            )
+            field = f"spec.meshConfig.extensionProviders[{at}].{provider_field}.service"
+            yield LintWarning(settings, field, unknown_host(each.authorizer.service, directory))
+
+
+def _unusable_provider(
+    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
+) -> str:
+    """Returns a warning if a policy's provider cannot be called, or an empty string."""
+    settings, name = policies.settings, document.spec.provider
+    if settings.authorizer(name) is None:
+        providers = [each.name for each in settings.extension_providers if each.authorizer]
+        remedy = (
+            f"available providers: {format_list(providers)}"
+            if providers
+            else "add it to meshConfig.extensionProviders"
+        )
+        return f"unknown provider {name}, so matching requests are denied; {remedy}"
+    if settings.authorizer(name, is_http=False):
+        return ""
+    namespace = document.name.namespace
+    found = directory.matching(
+        "" if namespace == ROOT_NAMESPACE else namespace, document.spec.selector
+    )
+    ports = {port for each in found for port in each.ports if not protocol_of(port).is_http}
+    if not ports or all(_names_ports(rule.operations) for rule in document.spec.rules):
+        return ""
+    return (
+        f"{name} is an HTTP authorizer and cannot check TCP connections, so connections to port "
+        f"{format_list(sorted(ports))} are closed; restrict the rules to other ports, or use a "
+        "gRPC authorizer"
+    )
+
+
+def _greeting_ports(
+    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
+) -> list[int]:
+    """Returns the policy's TCP ports on which proxies connect before they call the provider."""
+    spec, namespace = document.spec, document.name.namespace
+    if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
+        return []
+    ports: set[tuple[str, int]] = set()
+    for each in directory.matching("" if namespace == ROOT_NAMESPACE else namespace, spec.selector):
+        ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
+        served = (it for it in policies.gateways if serves_listeners(each.labels, it))
+        for gateway in served if each.labels.get("app") == "gateway" else ():
+            streams = (it for it in gateway.spec.servers if _is_visible_tcp(it))
+            ports.update((it.port_name, it.port) for it in streams)
+    operations = [it for rule in spec.rules for it in rule.operations or (Operation(),)]
+    return sorted(
+        number
+        for number in {number for name, number in ports if sends_greeting(name, number)}
+        if any(
+            number in (it.ports or (number,)) and number not in it.not_ports for it in operations
+        )
+    )
+
+
+def _is_visible_tcp(server: Server) -> bool:
+    """Returns whether the server proxies TCP, excluding TLS passthrough."""
+    if server.protocol is Protocol.TLS:
+        return server.tls is not None and server.tls.mode is not ServerTlsMode.PASSTHROUGH
+    return server.protocol is Protocol.TCP
+
+
+def _names_ports(operations: tuple[object, ...]) -> bool:
+    return bool(operations) and all(getattr(each, "ports", ()) for each in operations)

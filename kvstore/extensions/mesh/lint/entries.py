@@ -1,0 +1,102 @@
+"""Warnings about ServiceEntries and WorkloadEntries: hosts that shadow a registered service,
+selectors that match nothing, and unused endpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.extensions.mesh.common_types import ServicePort, matches_labels
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
+from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
+from kvstore.model.names import ServiceName
+
+__all__ = ("check_entries",)
+
+_UNIX_PREFIX = "unix:"
+
+
+def check_entries(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
+    """Yields all warnings about ServiceEntries and WorkloadEntries."""
+    for entry in policies.service_entries:
+        yield from _check_hosts(entry, directory)
+        if entry.spec.workload_selector:
+            yield from _check_selector(entry, directory)
+    for each in policies.workload_entries:
+        yield from _check_workload(each, policies, directory)
+
+
+def _check_hosts(
+    document: Document[ServiceEntry], directory: HostDirectory
+) -> Iterator[LintWarning]:
+    """Warns if an entry shadows a service: `payment.shop` is a registered service unless an entry
+    declares it as a host."""
+    for at, host in enumerate(document.spec.hosts):
+        service, _, namespace = host.name.partition(".")
+        if ServiceName(namespace, service) in directory.services:
+            text = (
+                f"{host.name} is also a registered service, which this entry shadows in all "
+                "resources"
+            )
+            yield LintWarning(document, f"spec.hosts[{at}]", text)
+
+
+def _check_selector(
+    document: Document[ServiceEntry], directory: HostDirectory
+) -> Iterator[LintWarning]:
+    spec, namespace = document.spec, document.name.namespace
+    found = directory.matching(namespace, spec.workload_selector)
+    if not found:
+        seen = describe_label_values(spec.workload_selector, directory.within(namespace))
+        text = (
+            f"selector matches no instance or WorkloadEntry in {namespace}, so requests fail; "
+            f"{seen}"
+        )
+        yield LintWarning(document, "spec.workloadSelector", text)
+    if spec.is_external and (with_identity := [each.id for each in found if each.identity]):
+        text = (
+            "traffic is plaintext because the hosts are external, although "
+            f"{format_list(with_identity)} can use mutual TLS; set location: MESH_INTERNAL"
+        )
+        yield LintWarning(document, "spec.location", text)
+
+
+def _check_workload(
+    document: Document[Endpoint], policies: Policies, directory: HostDirectory
+) -> Iterator[LintWarning]:
+    endpoint, namespace = document.spec, document.name.namespace
+    ports = list(_selecting(document, policies))
+    app = endpoint.labels.get("app", "")
+    if not ports and ServiceName(namespace, app) not in directory.services:
+        text = (
+            f"entry is unused: no ServiceEntry in {namespace} selects its labels, and service "
+            f"{app} is not registered"
+        )
+        yield LintWarning(document, "spec.labels", text if app else text.rpartition(",")[0])
+    names = {port.name for each in ports for port in each}
+    if ports and (unknown := endpoint.ports.keys() - names):
+        text = f"no resource that selects this entry has a port {format_list(sorted(unknown))}"
+        yield LintWarning(
+            document, "spec.ports", f"{text}; available ports: {format_list(sorted(names))}"
+        )
+    if endpoint.address.startswith(_UNIX_PREFIX) and any(len(each) > 1 for each in ports):
+        yield LintWarning(
+            document, "spec.address", "the Unix socket receives the traffic of all ports"
+        )
+
+
+def _selecting(
+    document: Document[Endpoint], policies: Policies
+) -> Iterator[tuple[ServicePort, ...]]:
+    """Yields the ports of each resource that selects a WorkloadEntry."""
+    labels, namespace = document.spec.labels, document.name.namespace
+    for entry in policies.service_entries:
+        selector = entry.spec.workload_selector
+        if selector and entry.name.namespace == namespace and matches_labels(selector, labels):
+            yield entry.spec.ports
+    for service in policies.kubernetes_services:
+        selector = service.spec.selector or {"app": service.name.name}
+        if service.name.namespace == namespace and matches_labels(selector, labels):
+            yield service.spec.ports

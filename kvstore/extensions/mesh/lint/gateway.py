@@ -1,0 +1,268 @@
+"""Warnings about Gateways, and about gateway hosts with routes from several resources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from kvstore.extensions.mesh.access import Action
+from kvstore.extensions.mesh.common_types import (
+    CREDENTIALS_LABEL,
+    Labels,
+    Match,
+    Protocol,
+    matches_labels,
+)
+from kvstore.extensions.mesh.envoy.node_metadata import GATEWAY_LABELS
+from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
+from kvstore.extensions.mesh.gateway_selection import (
+    DEDICATED_LABEL,
+    serves_listeners,
+    why_unserved,
+)
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
+from kvstore.extensions.mesh.model import Document, SpecT, qualified_name
+from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.precedence import hosts_of
+from kvstore.extensions.mesh.routing import HttpMatch, VirtualService
+
+__all__ = (
+    "check_gateways",
+    "why_no_credentials",
+    "running_gateways",
+    "serving",
+)
+
+_SERVICE: Final = "gateway"
+"""The service name under which gateways register."""
+
+
+def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
+    """Yields all warnings about gateways."""
+    proxies = running_gateways(directory)
+    running = [labels for _, labels in proxies]
+    for gateway in _user_written(policies.gateways):
+        if text := why_unserved(gateway, running):
+            yield LintWarning(gateway, "spec.selector" if gateway.spec.selector else "", text)
+        for at, server in enumerate(gateway.spec.servers):
+            if text := why_no_credentials(gateway.spec.selector, server, serving(gateway, running)):
+                yield LintWarning(gateway, f"spec.servers[{at}].tls", text)
+            for host_at, text in _unserved(gateway, server, policies):
+                yield LintWarning(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
+    yield from _check_ports(policies, running)
+    yield from _check_denials(policies, proxies)
+    for service in _user_written(policies.virtual_services):
+        yield from _check_annotations(service)
+        yield from _check_served(service, policies)
+        yield from _check_prefixes(service, policies)
+
+
+def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
+    """Returns the namespaces and labels of all gateways."""
+    return [
+        (name.namespace, {**GATEWAY_LABELS, **workload.labels})
+        for name, service in directory.services.items()
+        if name.service == _SERVICE
+        for workload in service.workloads
+    ]
+
+
+def _user_written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
+    """Yields the user-written resources. Those generated from the Gateway API are checked in
+    `gateway_api`."""
+    return (each for each in documents if not each.parts)
+
+
+def serving(gateway: Document[Gateway], running: Sequence[Labels]) -> list[Labels]:
+    """Returns the labels of the running gateways that serve a Gateway."""
+    return [each for each in running if serves_listeners(each, gateway)]
+
+
+_WITHOUT_NAMES: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
+
+
+def why_no_credentials(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
+    """Returns a warning if a selected gateway cannot resolve a credential name, or an empty
+    string."""
+    tls = server.tls
+    names = (*tls.credential_names, tls.ca_cert_credential_name) if tls else ()
+    if tls is None or not any(names) or tls.mode in _WITHOUT_NAMES:
+        return ""
+    if all(CREDENTIALS_LABEL in each.items() for each in running if matches_labels(selector, each)):
+        return ""
+    hint = "start the gateways with --credentials, the directory that holds the named certificates"
+    if tls.mode is not ServerTlsMode.SIMPLE and not tls.ca_certificates:
+        return f"all clients are rejected because the client CA is not available; {hint}"
+    return f"clients get the gateway's default certificate instead of the named one; {hint}"
+
+
+def _unserved(
+    gateway: Document[Gateway], server: Server, policies: Policies
+) -> Iterator[tuple[int, str]]:
+    """Yields the hosts that have no routes of the type that the port needs."""
+    if server.tls and server.tls.https_redirect:
+        return
+    kind, effect = _route_type(server)
+    services = [
+        each
+        for each in policies.virtual_services
+        if gateway.name in each.spec.all_gateways() and getattr(each.spec, kind)
+    ]
+    for at, host in enumerate(server.hosts):
+        alone = Server(server.port, server.protocol, server.port_name, (host,))
+        if not any(hosts_of(alone, each) for each in services):
+            yield (
+                at,
+                f"no VirtualService on this Gateway has {kind} routes for {host.name}, so {effect}",
+            )
+
+
+def _route_type(server: Server) -> tuple[str, str]:
+    """Returns the route type that applies to a server, and the effect of having no such route."""
+    passes = server.tls is None or server.tls.mode is ServerTlsMode.PASSTHROUGH
+    if server.protocol.is_encrypted and passes:
+        return "tls", "connections are closed"
+    if server.protocol.is_http or server.protocol is Protocol.HTTPS:
+        return "http", "requests get a 404"
+    return "tcp", "connections are closed"
+
+
+def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[LintWarning]:
+    """Warns about port conflicts between Gateways that may share a proxy. The older Gateway
+    wins."""
+    seen: list[tuple[Document[Gateway], Server]] = []
+    for gateway in policies.gateways:
+        for at, server in enumerate(gateway.spec.servers):
+            for other, first in seen:
+                if other is gateway or not _may_share_proxy(other, gateway, running):
+                    continue
+                if (first.port, first.bind) == (server.port, server.bind) and (
+                    text := _conflict(first, server)
+                ):
+                    message = f"{text} in the older {qualified_name(other, gateway)}"
+                    field = "" if gateway.parts else f"spec.servers[{at}]"
+                    owner = gateway.parts[0] if gateway.parts else gateway
+                    yield LintWarning(owner, field, f"{message}, so this one is ignored")
+                    break
+        seen += [(gateway, server) for server in gateway.spec.servers]
+
+
+def _may_share_proxy(
+    one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]
+) -> bool:
+    """Returns whether one proxy can serve both Gateways."""
+    if running and all(DEDICATED_LABEL in each for each in running):
+        return any(serves_listeners(it, one) and serves_listeners(it, other) for it in running)
+    selector = other.spec.selector
+    return all(selector.get(name, value) == value for name, value in one.spec.selector.items())
+
+
+def _conflict(first: Server, second: Server) -> str:
+    """Describes the conflict between two servers on one port, or returns an empty string."""
+    if (first.protocol is Protocol.UDP) is not (second.protocol is Protocol.UDP):
+        return ""
+    if first.protocol.is_encrypted and second.protocol.is_encrypted:
+        taken = {host.name for host in first.hosts} & {host.name for host in second.hosts}
+        return f"port {first.port} already serves {min(taken)}" if taken else ""
+    if first.protocol.is_encrypted or second.protocol.is_encrypted:
+        return ""
+    if first.protocol.is_http and second.protocol.is_http:
+        return ""
+    return f"port {first.port} already uses {first.protocol}"
+
+
+def _check_denials(
+    policies: Policies, proxies: Sequence[tuple[str, Labels]]
+) -> Iterator[LintWarning]:
+    """Warns about DENY rules with HTTP conditions, which close every connection on a TCP port."""
+    ports = {
+        str(server.port)
+        for gateway in policies.gateways
+        for server in gateway.spec.servers
+        if server.protocol is Protocol.TCP
+    }
+    for each in policies.authorization_policies if ports else ():
+        if each.spec.action is not Action.DENY or not any(
+            each.name.namespace in (namespace, ROOT_NAMESPACE)
+            for namespace, labels in proxies
+            if matches_labels(each.spec.selector, labels)
+        ):
+            continue
+        for at, rule in enumerate(each.spec.rules):
+            if any(it.is_http and not it.ports for it in rule.operations):
+                text = "the rule closes all connections to TCP ports of gateways"
+                hint = "where its HTTP conditions are ignored; set operation.ports"
+                yield LintWarning(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
+
+
+def _check_annotations(service: Document[VirtualService]) -> Iterator[LintWarning]:
+    """Warns about annotations that have no effect or that name a nonexistent route."""
+    if not service.spec.hosts and service.spec.notes != NO_ANNOTATIONS:
+        text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
+        yield LintWarning(service, "metadata.annotations", f"{text} delegates to it")
+        return
+    route_names = [route.name for route in service.spec.http if route.name]
+    for name in service.spec.notes.open_routes:
+        if name not in route_names:
+            text = (
+                f"kvstore/open: unknown route {name:.60}; named routes: {format_list(route_names)}"
+            )
+            yield LintWarning(service, "metadata.annotations", text)
+    notes = service.spec.notes
+    if (notes.limit or notes.limit_by_address) and not (notes.is_open or notes.open_routes):
+        text = (
+            "the rate limit applies only to routes that need no API key; mark those with "
+            "kvstore/open"
+        )
+        yield LintWarning(service, "metadata.annotations", text)
+
+
+def _check_served(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
+    gateways = {each.name: each for each in policies.gateways}
+    for name in service.spec.gateways:
+        if name == MESH or name not in gateways:
+            continue
+        servers = gateways[name].spec.servers
+        for at, host in enumerate(service.spec.hosts):
+            alone = Document(service.kind, service.name, VirtualService((host,)), service.written)
+            if not any(hosts_of(each, alone) for each in servers):
+                served = dict.fromkeys(own.name for each in servers for own in each.hosts)
+                text = (
+                    f"Gateway {name} does not serve {host}; its hosts are "
+                    f"{', '.join([*served][:8])}"
+                )
+                yield LintWarning(service, f"spec.hosts[{at}]", text)
+
+
+def _check_prefixes(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
+    """Warns about unreachable routes. A gateway merges the VirtualServices of a host, and the
+    oldest wins for equal paths."""
+    older: dict[str, str] = {}
+    gateways = set(service.spec.gateways) - {MESH}
+    if not gateways:
+        return
+    hosts = {host.name for host in service.spec.hosts}
+    for other in policies.virtual_services:
+        if other.name == service.name:
+            break
+        if gateways & set(other.spec.gateways) and hosts & {host.name for host in other.spec.hosts}:
+            for route in other.spec.http:
+                for match in route.match:
+                    if prefix := _sole_prefix(match):
+                        older.setdefault(prefix, str(other.name))
+    for at, route in enumerate(service.spec.http):
+        for match in route.match:
+            text = match.uri.text if match.uri and match.uri.how is Match.PREFIX else ""
+            if name := older.get(text, ""):
+                message = f"{text} is hidden by the same path in the older {name}; merge the two"
+                yield LintWarning(service, f"spec.http[{at}].match", message)
+
+
+def _sole_prefix(match: HttpMatch) -> str:
+    """Returns the path prefix of a match that has no other condition, or an empty string."""
+    if match.uri is None or match.uri.how is not Match.PREFIX:
+        return ""
+    has_only_prefix = match == HttpMatch(match.name, match.uri, stat_prefix=match.stat_prefix)
+    return match.uri.text if has_only_prefix and match.uri.text != "/" else ""

@@ -1,0 +1,112 @@
+"""Index of existing hosts and workloads, against which resources are checked."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import NamedTuple
+
+from kvstore.extensions.mesh.common_types import Labels, ServicePort
+from kvstore.extensions.mesh.endpoint_slices import targets_of
+from kvstore.extensions.mesh.lint.workload_index import WorkloadIndex
+from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.precedence import workload_entries_of
+from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
+from kvstore.extensions.mesh.slice_endpoints import as_endpoints
+from kvstore.extensions.mesh.workloads import ServiceView, Workload, service_ports
+from kvstore.model.names import ServiceName
+
+__all__ = ("HostDirectory", "KnownHost")
+
+
+class KnownHost(NamedTuple):
+    """A host with its ports and instances."""
+
+    ports: tuple[ServicePort, ...]
+    workloads: tuple[Workload, ...] | None
+    """None if the host is resolved through DNS."""
+
+
+class HostDirectory:
+    """An index of all existing hosts."""
+
+    def __init__(self, policies: Policies, services: Iterable[ServiceView]) -> None:
+        self.services = {each.name: each for each in services}
+        self._policies = policies
+
+    def lookup(self, host: Host) -> KnownHost | None:
+        """Returns a host's ports and workloads, or None if the host does not exist."""
+        if named := self._policies.kubernetes_by_host.get(host.name):
+            ports, workloads = self._of_kubernetes(named)
+            return KnownHost(ports, (*(workloads or ()), *self._of_slices(named)))
+        own = self._of_service(host.service) if host.service else None
+        if own and host.service in self.services:
+            return own
+        for _, entry in self._policies.entries_by_host.of(host.name):
+            return self._of_entry(entry)
+        return own
+
+    def within(self, namespace: str) -> WorkloadIndex:
+        """Returns the instances and WorkloadEntries in a namespace. An empty namespace means
+        all."""
+        return self._by_namespace.get(namespace) or WorkloadIndex(())
+
+    def matching(self, namespace: str, labels: Labels) -> tuple[Workload, ...]:
+        """Returns the workloads in a namespace that have all these labels."""
+        return self.within(namespace).matching(labels)
+
+    @cached_property
+    def _by_namespace(self) -> dict[str, WorkloadIndex]:
+        found: dict[str, list[Workload]] = {}
+        registered = [(name.namespace, each.workloads) for name, each in self.services.items()]
+        entries = self._policies.workload_entries
+        written = [(each.name.namespace, (_workload(each.spec),)) for each in entries]
+        for namespace, workloads in (*registered, *written):
+            for key in {"", namespace}:
+                found.setdefault(key, []).extend(workloads)
+        return {key: WorkloadIndex(workloads) for key, workloads in found.items()}
+
+    def services_named(self, service: str) -> list[ServiceName]:
+        """Returns the services with this name in any namespace."""
+        return sorted(name for name in self.services if name.service == service)
+
+    def _of_kubernetes(self, named: Document[KubernetesService]) -> KnownHost:
+        spec = named.spec
+        if spec.selector:
+            return KnownHost(spec.ports, self.matching(named.name.namespace, spec.selector))
+        own = self._of_service(spec.host.service) if spec.host.service else None
+        return KnownHost(spec.ports, own.workloads if own else ())
+
+    def _of_slices(self, named: Document[KubernetesService]) -> Iterable[Workload]:
+        slices = [each.spec for each in self._policies.endpoint_slices.get(named.name, ())]
+        targets = (each for port in named.spec.ports for each in targets_of(slices, port))
+        endpoints = as_endpoints(self._policies, named, targets)
+        return {each.address: _workload(each) for each, _ in endpoints}.values()
+
+    def _of_service(self, name: ServiceName) -> KnownHost | None:
+        """Returns a service's instances and the WorkloadEntries that name it."""
+        service = self.services.get(name)
+        added = [
+            _workload(each.spec)
+            for each in workload_entries_of(self._policies, name.namespace, {"app": name.service})
+        ]
+        if service is None:
+            return KnownHost(service_ports(added), tuple(added)) if added else None
+        return KnownHost(service.ports, (*service.workloads, *added))
+
+    def _of_entry(self, entry: Document[ServiceEntry]) -> KnownHost:
+        spec = entry.spec
+        if spec.workload_selector:
+            return KnownHost(
+                spec.ports, self.matching(entry.name.namespace, spec.workload_selector)
+            )
+        if not spec.endpoints:
+            return KnownHost(spec.ports, None)
+        return KnownHost(spec.ports, tuple(map(_workload, spec.endpoints)))
+
+
+def _workload(found: Endpoint) -> Workload:
+    account = found.service_account if found.has_identity else ""
+    return Workload(found.address, found.labels, found.ports, account, found.place)

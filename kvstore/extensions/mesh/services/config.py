@@ -1,0 +1,74 @@
+"""This member's view of the mesh configuration, for the front ends that watch it.
+
+The resources come from the catalog and are parsed on first use, so a member that serves no mesh
+never imports the mesh code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.async_import import load
+from kvstore.extensions.mesh.names import DOMAIN, Scope
+from kvstore.registry.catalog import Catalog
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot
+
+__all__ = ("MeshConfigSource",)
+
+_PARSE_BATCH_SIZE: Final = 3
+"""Number of resources parsed per event loop iteration. Each takes about a millisecond."""
+_LINK_INLINE_MAX: Final = 200
+"""Maximum number of resources linked on the event loop (3 ms). Larger sets are linked in a
+thread."""
+
+
+class MeshConfigSource:
+    """Lazily parsed mesh configuration of one member."""
+
+    def __init__(self, catalog: Catalog, domain: str = DOMAIN) -> None:
+        self.domain = domain
+        """The suffix of fully qualified service names, which is also the trust domain of their
+        identities."""
+        self._catalog = catalog
+        self._cache: ConfigCache | None = None
+        self._snapshot: ConfigSnapshot | None = None
+        self._load_task: asyncio.Task[None] | None = None
+
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Registers `callback` to be called whenever the configuration may have changed. It must
+        only schedule work."""
+        self._catalog.resource_callbacks.append(callback)
+
+    async def snapshot(self) -> ConfigSnapshot:
+        """Returns the current configuration snapshot. The same object is returned until something
+        changes."""
+        await self._catalog.wait_ready()
+        min_revision = self._catalog.documents.revision
+        while self._snapshot is None or self._snapshot.revision < min_revision:
+            if self._load_task is None:
+                self._load_task = asyncio.create_task(self._load())
+            # Shielded because other callers await the same task.
+            await asyncio.shield(self._load_task)
+        return self._snapshot
+
+    async def _load(self) -> None:
+        try:
+            await load("kvstore.extensions.mesh.config_cache")
+            from kvstore.extensions.mesh.config_cache import ConfigCache
+
+            self._cache = cache = self._cache or ConfigCache(Scope(domain=self.domain))
+            stored = self._catalog.documents
+            revision = stored.revision
+            for count, _ in enumerate(cache.read(dict(stored.by_key)), 1):
+                if count % _PARSE_BATCH_SIZE == 0:
+                    await asyncio.sleep(0)
+            if len(cache) > _LINK_INLINE_MAX:
+                self._snapshot = await asyncio.to_thread(cache.snapshot, revision)
+            else:
+                self._snapshot = cache.snapshot(revision)
+        finally:
+            self._load_task = None

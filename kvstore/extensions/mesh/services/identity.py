@@ -1,0 +1,216 @@
+"""The Identity service: workload certificates and the certificate authorities (CAs) that sign them.
+
+A user with write permission on a service's instance keys may obtain that service's identity. With
+authentication disabled every caller would qualify, so certificates are then issued only to callers
+on the member's own host.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+from datetime import UTC, datetime, timedelta
+from math import isinf
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.async_import import load
+from kvstore.base.fair_threads import FairExecutor
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.mesh.names import identity_of
+from kvstore.extensions.mesh.services.identity_ledger import IssuanceLedger, describe_caller
+from kvstore.extensions.mesh.services.identity_store import AuthorityStore
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.services.registry_permissions import identity_range
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.pb import identity_pb2 as pb
+from kvstore.security.settings import IdentityConfig
+from kvstore.store.node.node import Node
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.services.authorities import Authorities
+    from kvstore.extensions.mesh.services.issuing import IssuedCertificate
+
+__all__ = ("IdentityService",)
+
+_LOG = logging.getLogger(__name__)
+_OVERLAP_MAX_S: Final = 366 * 86_400
+
+_AUTH_DISABLED: Final = EtcdError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: cannot issue a service identity to a remote caller while authentication is "
+    "disabled, because any client could impersonate any service. Create users, then run: kvstore "
+    "auth enable",
+)
+
+
+class IdentityService(GrpcService):
+    """Implements kvstore.identity.v1.Identity."""
+
+    path = "/kvstore.identity.v1.Identity/"
+
+    def __init__(
+        self, node: Node, interceptors: Interceptors, store: AuthorityStore, config: IdentityConfig
+    ) -> None:
+        super().__init__(node, interceptors)
+        self._users = node.users
+        self._store = store
+        self._config = config
+        self._ledger = IssuanceLedger(node)
+        self._executor = FairExecutor()
+
+    @rpc("Sign")
+    async def sign(self, request: pb.SignRequest, call: Call) -> pb.SignResponse:
+        """Signs a certificate, and returns it after recording the recipient in the store."""
+        namespace = check_label(request.namespace or DEFAULT_NAMESPACE, "namespace")
+        service = ServiceName(namespace, check_label(request.service, "service"))
+        authorities = (
+            await self._store.read()
+        )  # also brings the local authentication state up to date
+        if self._users.state.enabled:
+            self._users.permit_writing(call.principal, *identity_range(service))
+        else:
+            _check_local(call)
+        if authorities is None:
+            authorities = await self._store.change(self._create_first)
+        self._check_domain(authorities)
+        identity = identity_of(service, authorities.domain)
+        issued = await self._issue(authorities, identity, request.request, call.peer)
+        await self._ledger.record(service, issued, call)
+        now_s = self._now_s()
+        return pb.SignResponse(
+            identity=identity,
+            certificates=issued.certificates,
+            authorities=authorities.anchors(now_s),
+            renew_after_ms=round((issued.expires_at.timestamp() - now_s) * 500),
+            signer=issued.signer.id,
+        )
+
+    @rpc("Authorities")
+    async def authorities(
+        self, _request: pb.AuthoritiesRequest, _call: Call
+    ) -> pb.AuthoritiesResponse | bytes:
+        """Returns the CAs that services trust."""
+        authorities = await self._store.read()
+        return b"" if authorities is None else _authorities_response(authorities, self._now_s())
+
+    @rpc("Rotate")
+    async def rotate(self, request: pb.RotateRequest, call: Call) -> pb.AuthoritiesResponse:
+        """Adds a CA that takes over signing after an overlap period. The first CA signs
+        immediately."""
+        if not self._users.state.enabled:
+            _check_local(call)
+        overlap_s = request.overlap_ms / 1000 or self._config.certificate_ttl_s
+        if not 0 < overlap_s <= _OVERLAP_MAX_S:
+            raise ValidationError(
+                f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s"
+            )
+        await load("kvstore.extensions.mesh.services.authorities")
+        from kvstore.extensions.mesh.services.authorities import BadAuthorityError
+
+        now_s = self._now_s()
+        try:
+            authorities = await self._store.change(
+                lambda before: self._with_next(before, request, now_s, overlap_s)
+            )
+        except BadAuthorityError as error:
+            raise ValidationError(str(error)) from None
+        _LOG.warning("mesh CA rotation started by %s", describe_caller(call))
+        return _authorities_response(authorities, now_s)
+
+    def _now_s(self) -> float:
+        return self._node.wall_ms() / 1000
+
+    def _check_domain(self, authorities: Authorities) -> None:
+        """Raises if this member's trust domain differs from the cluster's, because services would
+        reject its certificates."""
+        if authorities.domain != self._config.domain:
+            raise EtcdError(
+                Code.FAILED_PRECONDITION,
+                f"kvstore: this member has --mesh-domain={self._config.domain}, but the cluster's "
+                f"trust domain is {authorities.domain}; use the same value on all members. To "
+                "change the domain, rotate the CA: kvstore mesh ca rotate",
+            )
+
+    async def _issue(
+        self, authorities: Authorities, identity: str, request: bytes, peer: str
+    ) -> IssuedCertificate:
+        from kvstore.extensions.mesh.services.authorities import BadAuthorityError
+        from kvstore.extensions.mesh.services.issuing import BadRequestError, issue
+
+        lifetime = timedelta(seconds=self._config.certificate_ttl_s)
+        now = datetime.fromtimestamp(self._now_s(), UTC)
+        try:
+            return await self._executor.run(
+                lambda: issue(authorities, identity, request, now, lifetime),
+                peer.rpartition(":")[0],
+            )
+        except BadRequestError as error:
+            raise ValidationError(str(error)) from None
+        except BadAuthorityError as error:
+            raise EtcdError(Code.FAILED_PRECONDITION, f"kvstore: {error}") from None
+
+    # ---- run in worker threads -------------------------------------------------------------
+
+    def _create_first(self, before: Authorities | None) -> Authorities:
+        """Creates the first CA unless one exists."""
+        from kvstore.extensions.mesh.services.authorities import Authorities, new_authority
+
+        return before or Authorities(self._config.domain, (new_authority(),))
+
+    def _with_next(
+        self, before: Authorities | None, request: pb.RotateRequest, now_s: float, overlap_s: float
+    ) -> Authorities:
+        from kvstore.extensions.mesh.services.authorities import (
+            Authorities,
+            check_dedicated,
+            new_authority,
+            read_authority,
+        )
+
+        if request.certificates:
+            new = read_authority(request.certificates, request.key, now_s)
+            check_dedicated(new, self._config.users_authorities)
+        else:
+            new = new_authority()
+        domain = self._config.domain
+        if before is None:
+            return Authorities(domain, (new,))
+        return before.rotate_to(new, domain, now_s, overlap_s)
+
+
+def _check_local(call: Call) -> None:
+    """Raises unless the caller is on this host."""
+    kind, _, rest = call.peer.partition(":")
+    if kind == "unix":
+        return
+    try:
+        address = ipaddress.ip_address(rest.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        raise _AUTH_DISABLED from None
+    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    if not (mapped or address).is_loopback:
+        raise _AUTH_DISABLED
+
+
+def _authorities_response(authorities: Authorities, now_s: float) -> pb.AuthoritiesResponse:
+    from kvstore.extensions.mesh.services.authorities import pem
+
+    response = pb.AuthoritiesResponse(
+        certificates=authorities.anchors(now_s),
+        signer=authorities.signer(now_s).id,
+        domain=authorities.domain,
+    )
+    for each in authorities.trusted(now_s):
+        response.authorities.add(
+            id=each.id,
+            name=each.key_pair.certificate.subject.rfc4514_string(),
+            certificates=pem(each.chain),
+            signs_from_ms=round(each.signs_from_s * 1000),
+            trusted_until_ms=0
+            if isinf(each.trusted_until_s)
+            else round(each.trusted_until_s * 1000),
+            ends_ms=round(each.expires_at.timestamp() * 1000),
+        )
+    return response

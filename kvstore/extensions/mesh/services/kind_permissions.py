@@ -1,0 +1,95 @@
+"""Permissions for Namespaces and EndpointSlices.
+
+Earlier versions skipped these kinds in files, so existing roles have no permission for them. A file
+that such a user could apply must keep working: the resources that the user may not change are
+skipped with a warning. They are never written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from kvstore.extensions.mesh.apply_plan import LoadResult, ParsedResource
+from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
+from kvstore.extensions.mesh.manifest_parser import Problem, decode
+from kvstore.extensions.mesh.model import LATER_KINDS, Kind
+from kvstore.extensions.mesh.names import document_of_key
+from kvstore.extensions.mesh.services.permissions import keys_of_service
+from kvstore.model.names import ServiceName, ValidationError
+from kvstore.registry.catalog_tables import StoredResource
+from kvstore.store.node.users import UserPermissions
+
+__all__ = ("has_later_kinds", "slice_denial", "without_denied")
+
+
+def has_later_kinds(loaded: LoadResult) -> bool:
+    """Returns whether the manifests contain a Namespace or an EndpointSlice."""
+    return any(each.document.kind in LATER_KINDS for each in loaded.documents)
+
+
+def without_denied(
+    loaded: LoadResult,
+    permissions: UserPermissions | None,
+    stored: Mapping[bytes, StoredResource],
+    *,
+    writes: bool,
+) -> LoadResult:
+    """Replaces each resource of these kinds with a warning, unless the user may read it and, if
+    `writes` is true, change it.
+
+    `permissions` is None for an unrestricted user.
+    """
+    if permissions is None:
+        return loaded
+    allowed, problems = [], list(loaded.problems)
+    for each in loaded.documents:
+        if denial := _denial(each, permissions, stored.get(each.document.key), writes=writes):
+            text = f"{each.document} is skipped: {denial}"
+            problems.append(Problem(each.source, 0, "", text, is_warning=True))
+        else:
+            allowed.append(each)
+    return LoadResult(tuple(allowed), tuple(problems))
+
+
+def _denial(
+    written: ParsedResource,
+    permissions: UserPermissions,
+    old: StoredResource | None,
+    *,
+    writes: bool,
+) -> str:
+    key = written.document.key
+    if written.document.kind not in LATER_KINDS:
+        return ""
+    if not permissions.readable.covers(key, b"") or (
+        writes and not permissions.writable.covers(key, b"")
+    ):
+        return f"it requires {'read and write' if writes else 'read'} permission on {key.decode()}"
+    return slice_denial(permissions, key, old, written.value) if writes else ""
+
+
+def slice_denial(
+    permissions: UserPermissions, key: bytes, old: StoredResource | None, new: bytes | None
+) -> str:
+    """Returns why a user may not change an EndpointSlice, or an empty string. A slice directs
+    traffic as a registration does, so the user must be allowed to register instances of the
+    services that it names before and after the change."""
+    if document_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
+        return ""
+    for service in _services(key, old.value if old else None, new):
+        ((prefix, end),) = keys_of_service(service)
+        if not permissions.writable.covers(prefix, end):
+            return (
+                f"it directs the traffic of {service}, which requires write permission on the "
+                f"prefix {prefix.decode()}"
+            )
+    return ""
+
+
+def _services(key: bytes, *values: bytes | None) -> Iterator[ServiceName]:
+    for value in filter(None, values):
+        with suppress(ValidationError):  # an unreadable slice directs no traffic
+            resource = decode(key, value)
+            if isinstance(resource.spec, EndpointSlice) and resource.spec.service:
+                yield ServiceName(resource.name.namespace, resource.spec.service)

@@ -1,0 +1,76 @@
+"""Collects the proxies connected to any member, and their ACK state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from kvstore.errors import Code, EtcdError, detach
+from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.services.gateway_acks import AckCollector
+from kvstore.model.names import ServiceName
+
+if TYPE_CHECKING:
+    from kvstore.store.node.node import Node
+
+__all__ = ("ProxyList", "ProxyCollector")
+
+_METHOD: Final = "mesh_proxies"
+_RESPONSE_TIMEOUT_S: Final = 1.0
+"""Timeout for another member's response."""
+
+LocalProxies: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
+
+
+class ProxyList(NamedTuple):
+    """All connected proxies in the cluster."""
+
+    proxies: list[Proxy]
+    """The proxies, sorted by name."""
+    silent_members: list[int]
+    """Members that did not respond, so their proxies are missing."""
+
+
+class ProxyCollector:
+    """Queries the other members for their proxies and serves their queries."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.local: LocalProxies = lambda _service: ()
+        """Returns the proxies connected to this member. Set by the xDS server."""
+        self.gateway_acks: Final = AckCollector(node)
+        node.register_rpc(_METHOD, self._respond)
+
+    async def collect(self, service: ServiceName | None = None) -> ProxyList:
+        """Returns the proxies that call `service`, with the state of its resources. If it is None,
+        returns all proxies with their NACKs."""
+        members = [self._node.member_id, *self._node.remote_members]
+        responses = await asyncio.gather(*(self._query(member, service) for member in members))
+        unresponsive = [
+            member for member, each in zip(members, responses, strict=True) if each is None
+        ]
+        return ProxyList(sorted(proxy for each in responses for proxy in each or ()), unresponsive)
+
+    async def _query(self, member: int, service: ServiceName | None) -> Sequence[Proxy] | None:
+        if member == self._node.member_id:
+            return self.local(service)
+        request = list(service or ())
+        try:
+            response = await self._node.calls.call(member, _METHOD, request, _RESPONSE_TIMEOUT_S)
+            return [Proxy.of_packed(each) for each in response]
+        except EtcdError as error:
+            detach(error)
+        except (TypeError, ValueError):
+            pass  # the response is from an incompatible version
+        return None
+
+    async def _respond(self, request: Any) -> Any:
+        match request:
+            case []:
+                service = None
+            case [str(namespace), str(name)]:
+                service = ServiceName(namespace, name)
+            case _:
+                raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
+        return [proxy.packed() for proxy in self.local(service)]

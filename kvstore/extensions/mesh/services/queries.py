@@ -1,0 +1,297 @@
+"""The Get, Lint and Explain RPCs of the Mesh service."""
+
+from __future__ import annotations
+
+import difflib
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from kvstore.base.fair_threads import FairExecutor
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.mesh.apply_plan import LoadResult, load, warnings
+from kvstore.extensions.mesh.config_cache import ConfigSnapshot
+from kvstore.extensions.mesh.envoy.names import INBOUND
+from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, explain
+from kvstore.extensions.mesh.explain.descriptions import describe_subject
+from kvstore.extensions.mesh.kinds import kind_of
+from kvstore.extensions.mesh.lint import ClientType, LintWarning, check, unsupported
+from kvstore.extensions.mesh.lint.warning import format_list
+from kvstore.extensions.mesh.manifest_parser import Problem
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.names import DocumentName, Scope, document_key
+from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.services import messages
+from kvstore.extensions.mesh.services.config import MeshConfigSource
+from kvstore.extensions.mesh.services.kind_permissions import without_denied
+from kvstore.extensions.mesh.services.permissions import (
+    KeyRanges,
+    ReadableSnapshot,
+    keys_of,
+    keys_of_service,
+    permit_reading,
+    readable_by,
+    resource_not_found,
+)
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.status import MeshStatus
+from kvstore.frontends.grpc.call import Call
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.pb import mesh_pb2 as pb
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_tables import StoredResource
+from kvstore.store.node.users import Users
+
+__all__ = ("MeshQueries",)
+
+
+class MeshQueries:
+    """Serves queries from this member's local state, even without a quorum."""
+
+    def __init__(
+        self,
+        users: Users,
+        catalog: Catalog,
+        config: MeshConfigSource,
+        proxies: ProxyCollector,
+        threads: FairExecutor,
+    ) -> None:
+        self._users = users
+        self._catalog = catalog
+        self._config = config
+        self._proxies = proxies
+        self._threads = threads
+        self._status = MeshStatus(users, catalog, proxies.gateway_acks, threads)
+
+    # ---- get -----------------------------------------------------------------------------------
+
+    async def get(self, request: pb.GetRequest, call: Call) -> pb.GetResponse:
+        """Returns the readable resources that match the request."""
+        kind = kind_of(request.kind) if request.kind else None
+        if request.name and kind is None:
+            raise ValidationError(
+                f"missing resource kind for {request.name!r:.100}; for example: vs "
+                f"{request.name:.100}"
+            )
+        namespace = request.namespace and check_label(request.namespace, "namespace")
+        snapshot = await self._config.snapshot()
+        permit_reading(self._users, call.principal, keys_of(kind, namespace, request.name))
+        by_key = dict(self._catalog.documents.by_key)
+        stored = {key: by_key[key] for key in self._users.readable(call.principal, by_key)}
+        filters = kind or "", namespace, request.name
+        resources = await self._threads.run(
+            lambda: list(_matching_resources(stored, snapshot, filters))
+        )
+        if request.name and not resources:
+            assert kind
+            key = document_key(kind, DocumentName(namespace or DEFAULT_NAMESPACE, request.name))
+            title = "" if namespace else f"{kind} {request.name} in any namespace"
+            raise resource_not_found(self._users, call.principal, self._catalog, key, title)
+        if request.with_status:
+            await self._status.add(resources, snapshot, by_key, call.principal)
+        return pb.GetResponse(revision=self._catalog.revision, documents=resources)
+
+    # ---- lint ----------------------------------------------------------------------------------
+
+    async def lint(self, request: pb.LintRequest, call: Call) -> pb.LintResponse:
+        """Checks the given manifests, or the stored resources if there are none."""
+        if request.files:
+            scope = Scope(messages.namespace_of(request.namespace), self._config.domain)
+            files = messages.files_of(request.files)
+            loaded = await self._threads.run(partial(load, files, scope))
+            permissions = self._users.permissions(call.principal)
+            loaded = without_denied(loaded, permissions, {}, writes=False)
+            keys: KeyRanges = [(each.document.key, b"") for each in loaded.documents]
+        else:
+            loaded = LoadResult((), ())
+            namespace = request.namespace and check_label(request.namespace, "namespace")
+            keys = keys_of(None, namespace, "")
+        readable = await readable_by(self._catalog, self._config, self._users, call.principal)
+        permit_reading(self._users, call.principal, keys)
+        find = (
+            partial(_lint_files, loaded)
+            if request.files
+            else partial(_lint_stored, request.namespace)
+        )
+        checked_count, problems = await self._threads.run(lambda: find(readable))
+        connected = await self._proxies.collect()
+        return pb.LintResponse(
+            problems=problems,
+            documents=checked_count,
+            unread=readable.unread,
+            connected=sorted({_target_of(each) for each in connected.proxies}),
+            knows_connected=True,
+        )
+
+    # ---- explain -------------------------------------------------------------------------------
+
+    async def explain(self, request: pb.ExplainRequest, call: Call) -> pb.ExplainResponse:
+        """Explains which configuration applies to a caller's requests to a service."""
+        namespace = messages.namespace_of(request.namespace)
+        concrete = messages.concrete_request(request, time.time())
+        readable = await readable_by(self._catalog, self._config, self._users, call.principal)
+        connected = await self._proxies.collect()
+        sidecars = {each.name for each in connected.proxies}
+        explanation = await self._threads.run(
+            lambda: explain(
+                readable.push_context(),
+                request.service,
+                namespace,
+                request.caller,
+                sidecars,
+                concrete,
+            )
+        )
+        if explanation.service:
+            permit_reading(self._users, call.principal, keys_of_service(explanation.service))
+        if not explanation.is_known:
+            raise _unknown_service(explanation, readable)
+        callers: list[Proxy] = []
+        if explanation.service:
+            fleet = await self._proxies.collect(explanation.service)
+            callers = [each for each in fleet.proxies if _belongs_to(each, explanation.caller)]
+        # A host that is not in the registry has no sidecar.
+        own = [
+            each
+            for each in connected.proxies
+            if explanation.service and _belongs_to(each, explanation.service)
+        ]
+        inbound = [each for each in map(_inbound_status, own) if each.refused]
+        proxies = [*map(_outbound_status, callers), *inbound]
+        more = _proxy_findings(callers, proxies)
+        response: pb.ExplainResponse = messages.explanation(explanation, proxies, more)
+        response.silent_members.extend(connected.silent_members)
+        response.unread = readable.unread
+        return response
+
+
+def _matching_resources(
+    stored: Mapping[bytes, StoredResource], snapshot: ConfigSnapshot, filters: tuple[str, str, str]
+) -> Iterator[Any]:
+    """Yields the resources that match a kind, namespace and name. An empty filter matches
+    everything."""
+    resources = {each.key: each for each in snapshot.policies.documents}
+    for key in sorted(stored):
+        name = _name(key)
+        own = (name.kind, name.namespace, name.name)
+        if all(each in ("", actual) for each, actual in zip(filters, own, strict=True)):
+            resource = resources.get(key)
+            yield pb.Document(
+                name=name,
+                value=stored[key].value,
+                subject=describe_subject(resource) if resource else "",
+                problem=snapshot.problems.get(key, ""),
+                create_revision=stored[key].created,
+                mod_revision=stored[key].revision,
+                generation=stored[key].version,
+            )
+
+
+def _name(key: bytes) -> Any:
+    """Returns a resource's name, or the raw key if it is invalid, because clients can write
+    arbitrary keys under the prefix."""
+    try:
+        return messages.name_of_key(key)
+    except ValidationError:
+        return pb.DocumentName(name=key.decode(errors="replace"))
+
+
+# ---- lint ---------------------------------------------------------------------------------------
+
+
+def _lint_files(loaded: LoadResult, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
+    """Lints manifests. Resources that fail validation are not checked further."""
+    problems = [each for each in loaded.problems if not each.is_warning or not each.document]
+    problems += warnings(loaded.documents, readable.resources, readable.views(), readable.domain)
+    results = [messages.problem_message(each) for each in problems]
+    for written in loaded.documents:
+        results += _unsupported_warnings(written.document, written.source)
+    return len(loaded.documents), _group_by_resource(results)
+
+
+def _lint_stored(namespace: str, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
+    """Lints the stored resources of one namespace, or of all if `namespace` is empty."""
+    resources = [each for each in readable.resources if namespace in ("", each.name.namespace)]
+    keys = {each.key for each in resources}
+    results = [
+        messages.problem_message(Problem("", 0, it.field, it.text, True, str(it.document)))
+        for it in check(readable.resources, readable.views(), readable.domain)
+        if it.document.key in keys
+    ]
+    for resource in resources:
+        results += _unsupported_warnings(resource, "")
+    return len(resources), _group_by_resource(results)
+
+
+def _target_of(proxy: Proxy) -> ClientType:
+    """Classifies a proxy as Envoy or proxyless gRPC by its user agent."""
+    return ClientType.GRPC if proxy.agent.lower().startswith("grpc") else ClientType.ENVOY
+
+
+def _unsupported_warnings(resource: AnyDocument, source: str) -> Iterator[Any]:
+    """Yields a warning for each part of a resource that some kind of client does not support."""
+    for target in ClientType:
+        for remark in unsupported(resource, target):
+            advice = LintWarning(resource, *remark)
+            problem = Problem(source, advice.line, *remark, True, str(resource))
+            yield messages.problem_message(problem, target)
+
+
+def _group_by_resource(problems: list[Any]) -> list[Any]:
+    """Groups problems by resource, in order of each resource's first problem."""
+    order: dict[bytes, int] = {}
+    for each in problems:
+        order.setdefault(each.document.SerializeToString(), len(order))
+    return sorted(problems, key=lambda it: order[it.document.SerializeToString()])
+
+
+# ---- explanations -------------------------------------------------------------------------------
+
+
+def _unknown_service(explanation: Explanation, readable: ReadableSnapshot) -> EtcdError:
+    """Returns the error for an unknown service, suggesting a similar name."""
+    names = [f"{each.service}.{each.namespace}" for each in readable.services]
+    near = difflib.get_close_matches(explanation.host, names, 1)
+    hint = f"; did you mean {near[0]}?" if near else ""
+    return EtcdError(
+        Code.NOT_FOUND,
+        f"mesh: {explanation.host} has no registered instances and no mesh resources{hint}",
+    )
+
+
+def _belongs_to(proxy: Proxy, service: ServiceName | None) -> bool:
+    """Returns whether a proxy belongs to an instance of `service`. None matches any service."""
+    return service is None or proxy.name.startswith(f"{service}/")
+
+
+def _outbound_status(proxy: Proxy) -> Proxy:
+    """Drops the proxy's NACKs that concern other services."""
+    names = {(each.kind, each.name) for each in proxy.taken}
+    rejected = (each for each in proxy.refused if (each.kind, each.name) in names)
+    return proxy._replace(refused=tuple(rejected))
+
+
+def _inbound_status(proxy: Proxy) -> Proxy:
+    """Keeps only the proxy's NACKs that concern inbound traffic."""
+    rejected = (each for each in proxy.refused if each.name.startswith(f"{INBOUND}|"))
+    return proxy._replace(taken=(), refused=tuple(rejected))
+
+
+def _proxy_findings(callers: Sequence[Proxy], proxies: Iterable[Proxy]) -> Iterator[ExplainFinding]:
+    """Reports how many callers have the latest configuration, and what proxies have rejected."""
+    if callers:
+        newest = sum(all(it.is_newest for it in each.taken) for each in callers)
+        text = f"{newest} of {len(callers)} callers have the latest configuration"
+        yield ExplainFinding("proxies", newest == len(callers), text)
+    for each in proxies:
+        for rejected in each.refused:
+            origin = (
+                f", generated from {format_list(rejected.documents)}," if rejected.documents else ""
+            )
+            rejected_name = f"{rejected.kind} ({rejected.name}){origin}"
+            text = (
+                f"{each.name} rejected {rejected_name} and kept its previous configuration: "
+                f"{rejected.text}"
+            )
+            yield ExplainFinding("proxies", False, text)

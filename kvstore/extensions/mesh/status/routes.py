@@ -1,0 +1,78 @@
+"""The status of routes of all kinds: one entry for each parent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED
+from kvstore.extensions.mesh.gateway_api.merging import BackendValidator
+from kvstore.extensions.mesh.gateway_api.values import GROUP, KubernetesGateway, Parent, Route
+from kvstore.extensions.mesh.model import Document, Kind
+from kvstore.extensions.mesh.names import DocumentName, Host, document_key
+from kvstore.extensions.mesh.policies import Caller
+from kvstore.extensions.mesh.precedence import virtual_service_of
+from kvstore.extensions.mesh.status.context import (
+    Status,
+    StatusCondition,
+    StatusContext,
+    failed,
+    worst,
+)
+
+__all__ = ("route_status",)
+
+
+def route_status(route: Document[Route], context: StatusContext) -> Status:
+    """Returns the status of a route. Parents of unknown kinds belong to other controllers, and
+    get no entry."""
+    parents = []
+    for at, parent in enumerate(route.spec.parents):
+        if parent.host is None and parent.to.group != GROUP:
+            continue
+        rejections = context.failures(route, ACCEPTED, field=f"spec.parentRefs[{at}]")
+        if parent.host:
+            rejections += _service_checks(route, parent.host, context)
+        usable = BackendValidator(route, None if parent.host else context.grants)
+        written = route.written["spec"]["parentRefs"][at]
+        parents.append(
+            {
+                "parentRef": {"group": parent.to.group, "kind": parent.to.kind, **written},
+                "controllerName": context.controller_of(_gateway_of(parent, context)),
+                "conditions": [
+                    worst(ACCEPTED, rejections),
+                    worst(RESOLVED, _references(usable, context)),
+                ],
+            }
+        )
+    return {"parents": parents}
+
+
+def _gateway_of(parent: Parent, context: StatusContext) -> Document[KubernetesGateway] | None:
+    name = DocumentName(parent.to.namespace, parent.to.name)
+    if parent.to.kind == "ListenerSet":
+        listeners = context.listeners.get(document_key(Kind.LISTENER_SET, name))
+        return listeners[0].gateway if listeners else None
+    return context.gateway_resources.get(name) if parent.to.kind == "Gateway" else None
+
+
+def _service_checks(
+    route: Document[Route], host: Host, context: StatusContext
+) -> Iterator[StatusCondition]:
+    namespace = route.name.namespace
+    winner = virtual_service_of(context.policies, host, Caller(namespace, {})).document
+    if winner and not winner.parts:
+        name = str(winner) if context.may_read_all else "a VirtualService"
+        yield failed(ACCEPTED, "Conflicted", f"{name} takes precedence for {host}")
+    yield context.existence(ACCEPTED, "NoMatchingParent", host, namespace)
+
+
+def _references(usable: BackendValidator, context: StatusContext) -> Iterator[StatusCondition]:
+    route = usable.document
+    for rule in route.spec.rules:
+        for backend in (*rule.backends, *(each.backend for each in rule.mirrors)):
+            if problem := usable.problem(backend):
+                reason = "InvalidKind" if backend.problem else "RefNotPermitted"
+                yield failed(RESOLVED, reason, problem)
+            else:
+                host = backend.target.destination.host
+                yield context.existence(RESOLVED, "BackendNotFound", host, route.name.namespace)

@@ -1,0 +1,1 @@
+"""The mesh's and the gateway's endpoints in the web UI's API."""

@@ -1,0 +1,152 @@
+"""Read-only mesh endpoints: traffic between services, applied resources and proxy status."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from aiohttp import web
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.status.summary import with_status
+from kvstore.extensions.mesh.traffic_stats import (
+    REPORTS_PREFIX,
+    WATCHERS_PREFIX,
+    TrafficReports,
+    edge_json,
+)
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.representations import timestamp
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
+from kvstore.extensions.ui.response import respond
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.names import ServiceName
+from kvstore.pb import mesh_pb2 as pb
+from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
+from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.results import ReadResult
+from kvstore.store.node.users import MEMBER, UserPermissions
+
+__all__ = ("MeshHandlers",)
+
+_GET: Final = "/kvstore.mesh.v1.Mesh/Get"
+_STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"
+
+
+class MeshHandlers(HandlerGroup):
+    """Serves the /mesh endpoints."""
+
+    def __init__(self, context: ServerContext) -> None:
+        super().__init__(context)
+        self._proxies = None if context.mesh is None else context.mesh.proxies
+        self._traffic = _Traffic(context.node)
+
+    async def mesh_calls(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /mesh/calls"""
+        users = self._node.users
+        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        calls = await self._traffic.read()
+        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        return respond({"revision": self._node.revision, "calls": calls})
+
+    async def mesh_policies(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /mesh/policies"""
+        request = pb.GetRequest(namespace=req.text("namespace"), with_status=True)
+        response = await self._calls.call(_GET, request, req.caller)
+        policies = [
+            with_status(each.value, each.generation, each.status)
+            for each in response.documents
+            if not each.problem
+        ]
+        return respond({"revision": response.revision, "policies": policies})
+
+    async def mesh_proxies(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /mesh/proxies"""
+        proxies: list[Proxy] = []
+        unresponsive: list[int] = []
+        if self._proxies is not None:
+            proxies, unresponsive = await self._proxies.collect()
+        permissions = self._authenticator.permissions()
+        return respond(
+            {
+                "revision": self._node.revision,
+                "proxies": [_proxy(each) for each in proxies if _may_see(permissions, each)],
+                "silent_members": [f"{each:x}" for each in unresponsive],
+            }
+        )
+
+
+def _may_see(permissions: UserPermissions | None, proxy: Proxy) -> bool:
+    """Returns whether the client may read the proxy's service. A proxy without a service requires
+    unrestricted access."""
+    if permissions is None:
+        return True
+    namespace, _, rest = proxy.name.partition("/")
+    service, _, id_ = rest.partition("/")
+    return bool(id_) and may_read(permissions, ServiceName(namespace, service))
+
+
+def _proxy(proxy: Proxy) -> dict[str, Any]:
+    return {
+        "id": proxy.name,
+        "agent": proxy.agent,
+        "peer": proxy.peer,
+        "user": proxy.user,
+        "since": timestamp(proxy.since_ms),
+        "revision": proxy.revision,
+        "refused": [
+            {"kind": each.kind, "name": each.name, "document": document, "text": each.text}
+            for each in proxy.refused
+            for document in each.documents or ("",)
+        ],
+    }
+
+
+class _Traffic:
+    """Reads the agents' traffic reports. Agents report only while a viewer key exists in the
+    store."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._reports = TrafficReports()
+        self._lease = 0
+        self._read_at = float("-inf")
+        self._lock = asyncio.Lock()
+
+    async def read(self) -> list[dict[str, Any]]:
+        """Returns the traffic of the last few seconds. Concurrent requests share one read."""
+        async with self._lock:
+            now = asyncio.get_running_loop().time()
+            if now - self._read_at >= limits.TRAFFIC_S:
+                self._read_at = now
+                await self._register_viewer()
+                request = RangeRequest(key=REPORTS_PREFIX, range_end=_STATS_END, serializable=True)
+                response: ReadResult = await awaited(lambda done: self._node.range(request, done))
+                self._reports.update(RangeResponse.FromString(response.body).kvs, now)
+            return [edge_json(each) for each in self._reports.edges]
+
+    async def _register_viewer(self) -> None:
+        """Creates or renews the viewer key. Errors are ignored: without a leader, existing reports
+        can still be read."""
+        node = self._node
+        try:
+            async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
+                if self._lease and await awaited(
+                    lambda done: node.lease_keep_alive(self._lease, done, True)
+                ):
+                    return
+                lease = node.new_lease_id()
+                grant = LeaseGrantRequest(ID=lease, TTL=limits.VIEWER_LEASE_S)
+                await node.submit(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
+                put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)
+                await node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                # Store the lease last. If the request were canceled earlier, later requests would
+                # renew a lease that has no key.
+                self._lease = lease
+        except EtcdError as error:
+            detach(error)
+        except TimeoutError:
+            pass

@@ -1,0 +1,91 @@
+"""Services and instances as seen by policies: labels, ports and identities."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from kvstore.extensions.mesh.common_types import Labels, ServicePort, application_ports, protocol_of
+from kvstore.extensions.mesh.names import identity_of
+from kvstore.extensions.mesh.registry_entries import NO_LOCALITY, Locality
+from kvstore.model.instances import Instance
+from kvstore.model.names import ServiceName
+
+__all__ = (
+    "ServiceView",
+    "Workload",
+    "identity_of",
+    "labels_of",
+    "service_ports",
+    "service_view",
+    "workload_of",
+)
+
+_TRUE: Final = "true"
+
+
+def labels_of(instance: Instance) -> Labels:
+    """Returns an instance's labels: `app` (the service), `version`, and each tag with the value
+    `true`. Metadata overrides these."""
+    return {
+        "app": instance.service,
+        **({"version": instance.version} if instance.version else {}),
+        **dict.fromkeys(instance.tags, _TRUE),
+        **instance.metadata,
+    }
+
+
+class Workload(NamedTuple):
+    """An instance, or an endpoint of a ServiceEntry."""
+
+    id: str
+    labels: Labels
+    ports: Mapping[str, int]
+    """The ports by name, as callers address them. The first is the main port."""
+    identity: str = ""
+    """The identity in its certificate. If empty, the instance is outside the mesh and is reached in
+    plaintext."""
+    locality: Locality = NO_LOCALITY
+    address: str = ""
+    """The address of a registered instance."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceView:
+    """A service with its instances."""
+
+    name: ServiceName
+    workloads: tuple[Workload, ...] = ()
+
+    @property
+    def ports(self) -> tuple[ServicePort, ...]:
+        """The ports of all instances, as callers address them."""
+        return service_ports(self.workloads)
+
+
+def service_ports(workloads: Iterable[Workload]) -> tuple[ServicePort, ...]:
+    """Returns the union of the workloads' ports, as callers address them."""
+    ports: dict[int, ServicePort] = {}
+    for each in workloads:
+        for name, number in each.ports.items():
+            if number:
+                ports.setdefault(number, ServicePort(number, name, protocol_of(name)))
+    return tuple(ports.values())
+
+
+def workload_of(instance: Instance, identity: str = "") -> Workload:
+    """Converts a registered instance to a `Workload`."""
+    locality = Locality(instance.region, instance.zone)
+    ports = application_ports(instance.ports, instance.metadata)
+    return Workload(instance.id, labels_of(instance), ports, identity, locality, instance.address)
+
+
+def service_view(
+    name: ServiceName, instances: Iterable[Instance], identities: Mapping[str, str]
+) -> ServiceView:
+    """Converts a registered service to a `ServiceView`. `identities` maps the IDs of its mesh
+    instances to their identities."""
+    return ServiceView(
+        name, tuple(workload_of(each, identities.get(each.id, "")) for each in instances)
+    )

@@ -1,0 +1,328 @@
+"""Coordinates the active mesh configuration, the resource cache and the xDS clients of one member.
+
+Changes to instances or configuration invalidate resources, which are rebuilt in short time slices
+and pushed to their subscribers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from time import perf_counter
+from typing import Final
+
+from kvstore.extensions.mesh.envoy.backends import Outline, outline_of
+from kvstore.extensions.mesh.envoy.gateway.unserved_listeners import unserved_listeners
+from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
+from kvstore.extensions.mesh.envoy.push_context import INSTANCE_ORDER
+from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.proxies import GatewayAck, Proxy
+from kvstore.extensions.mesh.services.config import MeshConfigSource
+from kvstore.extensions.mesh.xds.authorization import ClientAccess
+from kvstore.extensions.mesh.xds.cache import CacheSubscriber, ResourceCache
+from kvstore.extensions.mesh.xds.invalidation import scope_of_change
+from kvstore.extensions.mesh.xds.limits import (
+    BURST_CONNECTIONS,
+    BURST_GAP_S,
+    BURST_WORK_S,
+    NOTIFY_BATCH_SIZE,
+    WORK_S,
+)
+from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
+from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, proxy_of
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.model.names import ServiceName
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.subscribers import AckTracker
+from kvstore.store.node.users import Principal as User
+from kvstore.store.node.users import Users
+
+__all__ = ("XdsServer",)
+
+
+class XdsServer:
+    """One member's xDS server. Implements `kvstore.extensions.mesh.xds.stream.StreamHost`."""
+
+    def __init__(
+        self,
+        name: str,
+        catalog: Catalog,
+        subscribers: AckTracker,
+        config: MeshConfigSource,
+        users: Users,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """`name` is the member's name, and `wall_ms` returns the wall clock time."""
+        self.name: Final = name
+        self.cache: Final = ResourceCache()
+        self._catalog = catalog
+        self._subscribers = subscribers
+        self._config = config
+        self._users = users
+        self._wall_ms = wall_ms
+        self._policies: Policies | None = None
+        self._policies_revision = 0
+        self._translation: Translation | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._is_outdated = False
+        self._is_scheduled = False
+        self._connections = _BurstDetector()
+        self._streams: dict[XdsStream, None] = {}
+        self._outdated: dict[CacheSubscriber, list[Reference] | None] = {}
+        """Clients that must resubscribe because a configuration change may have altered resource
+        sharing. None means all of the client's resources."""
+        self._outlines = _Outlines(catalog)
+        self._rollout = MtlsRollout(self._reload_config, self._is_acknowledged)
+        catalog.subscribe(self._catalog_changed)
+        catalog.vacant.listeners.append(self._vacant_changed)
+        config.subscribe(self._reload_config)
+
+    async def open(self) -> None:
+        """Waits until the configuration is loaded and clients can be served."""
+        await self._catalog.vacant.load()
+        while self._translation is None:
+            self._reload_config()
+            assert self._reading is not None
+            await asyncio.shield(self._reading)
+
+    # ---- clients -------------------------------------------------------------------------------
+
+    def connect(self, user: User | None, writer: StreamWriter, *, sotw: bool) -> XdsStream:
+        """Creates the stream of a new client. Raises EtcdError if authentication is enabled and
+        there is no user."""
+        access = ClientAccess(self._users, user, writer)
+        stream = XdsStream(self, access, writer, self._wall_ms(), sotw=sotw)
+        self._streams[stream] = None
+        self._connections.count()
+        return stream
+
+    def disconnected(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
+        """Removes a disconnected client, so that no drain waits for its ACK."""
+        self._streams.pop(stream, None)
+        self._outdated.pop(stream, None)
+        self.acknowledged(stream, results)
+
+    def reauthorize(self) -> None:
+        """Re-authorizes all clients after a change to users or roles."""
+        for stream in list(self._streams):
+            stream.reauthorize()
+
+    @property
+    def revision(self) -> int:
+        """The store revision that the resources reflect."""
+        return self._catalog.revision
+
+    def own(self, client: XdsClient) -> Sequence[Reference]:
+        """Returns the listeners that a client receives without naming them."""
+        assert self._translation is not None
+        return self._translation.own(client)
+
+    # ---- changes -------------------------------------------------------------------------------
+
+    def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
+        """Invalidates resources after instances change. The rebuild is deferred, because the
+        catalog calls this during an update."""
+        if deltas is None:
+            self._translate()  # the catalog has rebuilt its service table
+        else:
+            names = {delta.name.of for delta in deltas}
+            subscribed = {name for name in names if self.cache.has_dependents(name)}
+            self.cache.services_changed(names, self._outlines.changed(deltas, subscribed))
+            self.schedule()
+
+    def _vacant_changed(self, names: Collection[ServiceName]) -> None:
+        if self._translation is not None:
+            self.cache.services_changed(names, set(names))
+            self.schedule()
+
+    def _reload_config(self) -> None:
+        self._is_outdated = True
+        if self._reading is None:
+            self._reading = asyncio.get_running_loop().create_task(self._read())
+
+    async def _read(self) -> None:
+        try:
+            while self._is_outdated:
+                self._is_outdated = False
+                snapshot = await self._config.snapshot()
+                policies = await self._rollout.staged(snapshot.policies)
+                self._policies_revision = snapshot.revision
+                if policies is not self._policies:
+                    before, self._policies = self._policies, policies
+                    self._adopt(before, policies)
+        finally:
+            self._reading = None
+
+    def _adopt(self, before: Policies | None, policies: Policies) -> None:
+        """Invalidates the resources that a configuration change can affect."""
+        touched = scope_of_change(before, policies) if before and self._translation else None
+        if touched is None:
+            self._translate()
+            return
+        for item in touched.regrouped_entries(self.cache):
+            for subscriber in item.subscribers:
+                outdated = self._outdated.setdefault(subscriber, [])
+                if outdated is not None:
+                    outdated.append(item.reference)
+        for stream in self._streams if touched.aliases else ():
+            if stream.client and touched.changes_listeners(stream.client.node):
+                self._outdated[stream] = None
+        self._translation = self._translator(policies)
+        self.cache.update_builder(self._translation, touched.stale_entries(self.cache))
+        self.schedule()
+
+    def _translate(self) -> None:
+        """Invalidates all resources."""
+        if self._policies is None:
+            return
+        self._translation = self._translator(self._policies)
+        self.cache.reset_builder(self._translation, self._catalog.services)
+        self._outdated = dict.fromkeys(self._streams)
+        self.schedule()
+
+    def _translator(self, policies: Policies) -> Translation:
+        catalog = self._catalog
+        return Translation(policies, catalog.services, self._config.domain, catalog.vacant.names)
+
+    # ---- work ----------------------------------------------------------------------------------
+
+    def schedule(self) -> None:
+        """Schedules a time slice if there is anything to build or send."""
+        if not self._is_scheduled and (self._outdated or not self.cache.is_idle):
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._work)
+
+    def _work(self) -> None:
+        self._is_scheduled = False
+        now = perf_counter()
+        deadline = now + WORK_S
+        # Thousands of clients may connect together, and each gets endpoint updates only after its
+        # request has been read. Shorten low-priority work until then.
+        low_priority_deadline = (
+            now + BURST_WORK_S if self._connections.is_bursting(now) else deadline
+        )
+        try:
+            # Resolve which clients share a resource before building any.
+            while self._outdated and perf_counter() < deadline:
+                subscriber, only = self._outdated.popitem()
+                subscriber.resubscribe(only)
+            notified = self.cache.notify(NOTIFY_BATCH_SIZE)
+            while not self.cache.is_idle and notified < NOTIFY_BATCH_SIZE:
+                if perf_counter() > (deadline if self.cache.is_urgent else low_priority_deadline):
+                    break
+                notified += self.cache.work()
+            if self.cache.is_idle and self._subscribers.is_waiting:
+                # A client that was sent nothing will never ACK, so recheck the waiters.
+                self._subscribers.update_all()
+        finally:
+            self.schedule()
+
+    # ---- acknowledgments -----------------------------------------------------------------------
+
+    def _is_acknowledged(self) -> bool:
+        """Returns whether all clients have responded to everything that there is to send."""
+        states = (state for each in self._streams for state in each.session.states.values())
+        is_building = self._reading or self._outdated or not self.cache.is_idle
+        return not (is_building or any(each.due or each.in_flight for each in states))
+
+    def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
+        """Returns the clients that receive a service's endpoints."""
+        return [
+            EndpointSubscriber(each, service)
+            for each in self._streams
+            if each.subscribes_to(service)
+        ]
+
+    def acknowledged(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
+        """Handles a client's ACK or NACK of these endpoints."""
+        if self._subscribers.is_waiting:
+            for service in {name for each in results for name in each.basis.services}:
+                self._subscribers.update(EndpointSubscriber(stream, service))
+            if any(each.basis.namespaces for each in results):
+                self._subscribers.update_all()
+
+    def proxies(self, service: ServiceName | None) -> list[Proxy]:
+        """Returns the status of all clients, or of those that subscribe to `service`."""
+        return [
+            proxy_of(stream, service)
+            for stream in self._streams
+            if stream.client and (service is None or stream.subscribes_to(service))
+        ]
+
+    def count_rejecting(self) -> int:
+        """Returns the number of clients with a NACK that no later ACK has cleared."""
+        return sum(
+            any(state.nacks for state in stream.session.states.values()) for stream in self._streams
+        )
+
+    def gateway_acks(self) -> list[GatewayAck]:
+        """Returns which configuration each connected gateway has acknowledged."""
+        acks = []
+        for stream in self._streams:
+            if self._policies is None or stream.client is None or not stream.client.node.gateway:
+                continue
+            if stream not in self._outdated and stream.is_configured():
+                stream.configured = self._policies_revision
+            listeners = stream.session.states[ResourceType.LISTENER]
+            routes = stream.session.states[ResourceType.ROUTES]
+            rejected = {name: it.text for name, it in (routes.nacks | listeners.nacks).items()}
+            active = {name for name, version in listeners.acked.items() if version}
+            errors = unserved_listeners(self._policies, stream.client.node, rejected, active)
+            acks.append(GatewayAck(stream.name, stream.configured, errors))
+        return acks
+
+
+class _BurstDetector:
+    """Detects bursts of new connections."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._last_at = 0.0
+
+    def count(self) -> None:
+        """Records a new connection."""
+        now = perf_counter()
+        self._count = self._count + 1 if now < self._last_at + BURST_GAP_S else 1
+        self._last_at = now
+
+    def is_bursting(self, now: float) -> bool:
+        """Returns whether a burst is in progress."""
+        return self._count >= BURST_CONNECTIONS and now < self._last_at + BURST_GAP_S
+
+
+class _Outlines:
+    """Tracks the few instance properties that clusters, listeners and routes depend on. They rarely
+    change."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._cached: dict[ServiceName, list[Outline]] = {}
+        """The distinct outlines, oldest first, because the oldest instance decides a conflict."""
+
+    def changed(
+        self, deltas: Sequence[Delta], subscribed: Container[ServiceName]
+    ) -> set[ServiceName]:
+        """Returns the services in `subscribed` whose tracked properties have changed."""
+        suspects = set()
+        for delta in deltas:
+            if delta.name.of not in subscribed:
+                self._cached.pop(delta.name.of, None)
+            elif _outline(delta.before) != _outline(delta.after):
+                suspects.add(delta.name.of)
+        return {name for name in suspects if self._differs(name)}
+
+    def _differs(self, name: ServiceName) -> bool:
+        service = self._catalog.service(name)
+        before = self._cached.pop(name, None)
+        if service is None:
+            return True
+        instances = sorted(service.instances(), key=INSTANCE_ORDER)
+        self._cached[name] = now = [*dict.fromkeys(map(outline_of, instances))]
+        return now != before
+
+
+def _outline(entry: CatalogEntry | None) -> tuple[Outline, int] | None:
+    instance = entry.instance if entry else None
+    return (outline_of(instance), instance.registered_ms) if instance else None

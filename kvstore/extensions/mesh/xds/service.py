@@ -1,0 +1,161 @@
+"""The Aggregated Discovery Service (ADS), for Envoy proxies and proxyless gRPC clients.
+
+The implementation is imported on first use. If `xds-protos` is missing, calls fail with
+installation instructions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.base.async_import import load
+from kvstore.errors import STOPPED, Code, EtcdError
+from kvstore.frontends.grpc.authentication import carries_token
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.service import RegistryService
+
+if TYPE_CHECKING:
+    from kvstore.extensions.mesh.xds.discovery import XdsServer
+    from kvstore.extensions.mesh.xds.stream import XdsStream
+
+__all__ = ("DiscoveryService",)
+
+_LOG = logging.getLogger(__name__)
+
+_SERVICE: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
+_NOT_INSTALLED: Final = EtcdError(
+    Code.UNIMPLEMENTED,
+    "kvstore: xDS is unavailable because xds-protos is not installed on this member; run: pip "
+    "install xds-protos",
+)
+
+
+class DiscoveryService(Collector):
+    """The ADS service of one member."""
+
+    def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
+        self._registry = registry
+        self._api = api
+        self._discovery: XdsServer | None = None
+        self.writers: dict[StreamWriter, None] = {}
+        """The streams of all connected clients."""
+        api.authenticator.subscribers.append(self._reauthorize)
+
+    def register(self) -> None:
+        """Registers the state-of-the-world and delta methods."""
+        for name, sotw in (
+            ("StreamAggregatedResources", True),
+            ("DeltaAggregatedResources", False),
+        ):
+            session = partial(_Session, self, sotw=sotw)
+            self._api.interceptors.session(self._api.table, _SERVICE + name, session)
+
+    def close(self) -> None:
+        """Disconnects all clients, so that they fail over to another member."""
+        for writer in list(self.writers):
+            writer.finish(STOPPED)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yields the xDS metrics."""
+        yield GaugeMetricFamily(
+            "kvstore_xds_clients", "xDS clients connected to this member.", value=len(self.writers)
+        )
+        yield GaugeMetricFamily(
+            "kvstore_xds_clients_rejecting",
+            "xDS clients of this member that rejected (NACKed) a resource's current version.",
+            value=0 if self._discovery is None else self._discovery.count_rejecting(),
+        )
+
+    async def discovery(self) -> XdsServer:
+        """Returns the xDS server, loading it on first use. Raises UNIMPLEMENTED if `xds-protos` is
+        missing."""
+        try:
+            await load("kvstore.extensions.mesh.xds.discovery")
+        except ModuleNotFoundError as error:
+            if error.name and error.name.startswith("kvstore"):
+                raise
+            raise _NOT_INSTALLED from None
+        from kvstore.extensions.mesh.xds.discovery import XdsServer
+
+        if self._discovery is None:
+            registry, mesh = self._registry, self._api.mesh
+            assert mesh is not None
+            node = registry.node
+            self._discovery = XdsServer(
+                node.config.name,
+                registry.catalog,
+                registry.subscribers,
+                mesh.config,
+                node.users,
+                node.wall_ms,
+            )
+            registry.subscribers.proxies = self._discovery.endpoint_subscribers
+            mesh.proxies.local = self._discovery.proxies
+            mesh.proxies.gateway_acks.local = self._discovery.gateway_acks
+        await self._discovery.open()
+        return self._discovery
+
+    async def connect(self, writer: StreamWriter, *, sotw: bool) -> XdsStream:
+        """Authenticates a client and creates its stream. Raises EtcdError."""
+        authenticator = self._api.authenticator
+        needs_auth = carries_token(writer.metadata) or authenticator.auth.enabled
+        principal = await authenticator.wait(writer) if needs_auth else None
+        # The user or a permission may be new, and a denial would close the stream.
+        await authenticator.users.is_outdated(authenticator.auth)
+        discovery = await self.discovery()
+        authenticator.users.permissions(principal)  # raises if the credential is no longer valid
+        return discovery.connect(principal, writer, sotw=sotw)
+
+    def _reauthorize(self) -> None:
+        if self._discovery is not None:
+            self._discovery.reauthorize()
+
+
+class _Session:
+    """An ADS stream. Requests are not read until the client has been authenticated."""
+
+    def __init__(self, service: DiscoveryService, writer: StreamWriter, *, sotw: bool) -> None:
+        self._writer = writer
+        self._service = service
+        service.writers[writer] = None
+        self._stream: XdsStream | None = None
+        self._connecting = asyncio.get_running_loop().create_task(self._connect(sotw))
+
+    async def _connect(self, sotw: bool) -> None:
+        try:
+            self._stream = await self._service.connect(self._writer, sotw=sotw)
+        except EtcdError as error:
+            self._writer.finish(error)
+        except Exception as error:
+            _LOG.exception("cannot start an xDS stream")
+            text = f"discovery: internal error: {type(error).__name__}"
+            self._writer.finish(EtcdError(Code.INTERNAL, text))
+        self._writer.wake()
+
+    @property
+    def accepting(self) -> bool:
+        return self._stream is not None
+
+    def received(self, payload: bytes) -> None:
+        assert self._stream is not None
+        self._stream.received(payload)
+
+    def half_closed(self) -> None:
+        self._writer.finish(None)
+
+    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
+        return [] if self._stream is None else self._stream.take(max_messages, max_bytes)
+
+    def closed(self) -> None:
+        self._connecting.cancel()
+        self._service.writers.pop(self._writer, None)
+        if self._stream is not None:
+            self._stream.close()

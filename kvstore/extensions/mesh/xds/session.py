@@ -1,0 +1,320 @@
+"""The protocol state of one xDS client: its subscriptions and what to send next. Performs no I/O.
+
+Client requests and resource changes (`on_resource`) update the dependency set and the per-type
+state, from which `next` derives the responses.
+
+1. At most one response per type is unacknowledged, unless the client restarts its subscription.
+   Changes in the meantime are coalesced, so intermediate versions are never sent.
+2. Types are sent in the order clusters, endpoints, listeners, routes. Endpoints wait only for the
+   ACK of their own previous response.
+3. *Make before break.* A listener or route table is sent only after everything that it refers to. A
+   cluster is removed only after nothing in use refers to it.
+4. An updated cluster stays in warming until it receives endpoints, even if the client already has
+   them, so they are resent after it. Otherwise Envoy waits 15 s for them.
+5. A NACKed version is not sent again. The client keeps its previous version.
+
+The `delta` and `sotw` modules implement the two protocol variants.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
+from kvstore.extensions.mesh.xds.ack_state import ABSENT, AckState
+from kvstore.extensions.mesh.xds.dependencies import Dependencies, Lookup, VisibleResource
+from kvstore.extensions.mesh.xds.limits import MANY_RESOURCES, RESPONSE_BYTES_MAX
+
+__all__ = (
+    "WILDCARD",
+    "WILDCARD_TYPES",
+    "XdsSession",
+    "DropCallback",
+    "ResourceDiff",
+    "OwnListeners",
+    "Push",
+)
+
+WILDCARD: Final = "*"
+"""The resource name that subscribes to everything intended for the client."""
+WILDCARD_TYPES: Final = (ResourceType.CLUSTER, ResourceType.LISTENER)
+"""The types that support wildcard subscriptions. A subscription without names is also a
+wildcard."""
+_ROUTING_TYPES: Final = (ResourceType.LISTENER, ResourceType.ROUTES)
+"""The types that route traffic to clusters."""
+_NOTHING: Final[frozenset[Reference]] = frozenset()
+
+OwnListeners: TypeAlias = Callable[[], Iterable[Reference]]
+"""Returns the listeners intended for a client, whether or not it names them."""
+DropCallback: TypeAlias = Callable[[Iterable[Reference]], None]
+"""Receives the resources that the client no longer needs."""
+
+
+class Push(NamedTuple):
+    """A response to send."""
+
+    kind: ResourceType
+    nonce: str
+    names: Sequence[str]
+    """The resources to include, in their current versions."""
+    removed: Sequence[str] = ()
+    """Resources that do not exist or are being removed from the client."""
+
+
+class ResourceDiff(NamedTuple):
+    """The difference between what a client has and what it should have."""
+
+    versions: dict[str, str]
+    """Versions to send, by name. ABSENT means that the resource does not exist."""
+    removed: list[str]
+    """Resources to remove from the client."""
+    blocked: bool
+    """Whether further changes cannot be sent yet."""
+
+
+class XdsSession(ABC):
+    """The protocol state of one xDS client."""
+
+    def __init__(self, lookup: Lookup, own: OwnListeners, dropped: DropCallback) -> None:
+        self._lookup = lookup
+        self._own = own
+        self._dropped = dropped
+        self._count = 0
+        self._referenced_clusters: dict[tuple[ResourceType, str], frozenset[Reference]] = {}
+        """For resources that refer to many clusters, those that the last version cleared for
+        sending refers to."""
+        self._listeners: set[str] = set()
+        """The listeners intended for the client."""
+        self.dependencies: Final = Dependencies(lookup)
+        self.states: Final[Mapping[ResourceType, AckState]] = {
+            kind: AckState(kind) for kind in ResourceType
+        }
+        self._order = tuple(self.states.values())
+        """The order in which types are sent, clusters first."""
+        self._endpoints = self.states[ResourceType.ENDPOINTS]
+
+    # ---- changes -------------------------------------------------------------------------------
+
+    def on_resource(self, reference: Reference) -> None:
+        """Handles a resource that was built or has a new version."""
+        self._expect((reference, *self.dependencies.update(reference)))
+
+    def push_endpoints(self, name: str, version: str) -> str:
+        """Fast path that combines `on_resource` and `next` for an endpoint update, if the client
+        has an older version and nothing is pending.
+
+        Returns the nonce of the response that the caller must send, or "" if the fast path does not
+        apply. This is the update that thousands of clients wait for when an instance leaves.
+        """
+        state = self._endpoints
+        before = state.sent.get(name)
+        is_free = (
+            state.in_flight is None
+            and not (state.due or state.response_owed)
+            and name in state.named
+        )
+        if not (is_free and before and version and before != version):
+            return ""
+        self._count += 1
+        state.mark_sent(str(self._count), {name: version})
+        return state.nonce
+
+    def refresh_listeners(self) -> None:
+        """Recomputes the listeners intended for the client."""
+        if not any(self.states[kind].wildcard for kind in WILDCARD_TYPES):
+            return
+        own = list(self._own())
+        listeners = self.states[ResourceType.LISTENER]
+        before, self._listeners = self._listeners, {name for _, name in own}
+        listeners.due.update(dict.fromkeys(before - self._listeners))
+        self._expect((*own, *self.dependencies.add(own)))
+        self.dependencies.may_have_unused |= not before <= self._listeners
+
+    def _expect(self, references: Iterable[Reference]) -> None:
+        for kind, name in references:
+            state = self.states[kind]
+            if self.wants(state, name):
+                state.due[name] = None
+
+    def wants(self, state: AckState, name: str) -> bool:
+        """Returns whether the client should have this resource."""
+        return name in state.named or (state.wildcard and name in self._wildcard_names(state))
+
+    def _wildcard_names(self, state: AckState) -> Collection[str]:
+        """Returns the resource names that a wildcard subscription covers."""
+        return (
+            self._listeners
+            if state.kind is ResourceType.LISTENER
+            else self.dependencies.names[state.kind]
+        )
+
+    # ---- requests ------------------------------------------------------------------------------
+
+    def _subscribe_wildcard(self, state: AckState) -> None:
+        """Starts a wildcard subscription, which requires a response."""
+        state.response_owed = True
+        if not state.wildcard:
+            state.wildcard = True
+            self.refresh_listeners()
+            state.due.update(dict.fromkeys(self._wildcard_names(state)))
+
+    def _unsubscribe_wildcard(self, state: AckState) -> None:
+        """Cancels a wildcard subscription, keeping only the named resources."""
+        state.wildcard = False
+        for name in state.sent.keys() - state.named:
+            state.drop(name)
+
+    def _subscribe(self, state: AckState, name: str, *, knows: bool = False) -> None:
+        """Subscribes the client to a resource, which is sent unless the client already `knows`
+        it."""
+        state.named.add(name)
+        if not knows:
+            state.resend(name)
+        self._expect(self.dependencies.add((Reference(state.kind, name),)))
+
+    # ---- responses -----------------------------------------------------------------------------
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether there may be something to send."""
+        for state in self._order:
+            if (state.due or state.response_owed) and state.in_flight is None:
+                return True
+        return self.dependencies.may_have_unused
+
+    def next(self) -> Push | None:
+        """Returns the next response, if any. The caller must send it, because later responses build
+        on it."""
+        clusters = self._order[0]
+        for state in self._order:
+            if state.in_flight is None and (state.due or state.response_owed):
+                push = self._push(state, may_remove=state is not clusters)
+                if push is not None:
+                    return push
+        if (
+            clusters.in_flight is None
+            and (clusters.due or self.dependencies.may_have_unused)
+            and self._may_remove()
+        ):
+            return self._push(clusters, may_remove=True)
+        return None
+
+    @abstractmethod
+    def _push(self, state: AckState, *, may_remove: bool) -> Push | None:
+        """Returns the next response of one type. It may remove resources only if `may_remove` is
+        true."""
+
+    def _diff(self, state: AckState, *, may_remove: bool, complete: bool = False) -> ResourceDiff:
+        """Computes the difference between what the client has and should have. If `complete` is
+        true, it is not split across responses."""
+        versions: dict[str, str] = {}
+        removed: list[str] = []
+        blocked = complete and not self.dependencies.is_complete
+        is_routing = state.kind in _ROUTING_TYPES
+        size = 0
+        for name in list(state.due):
+            if name not in state.named and not self.wants(state, name):
+                if name not in state.sent:
+                    del state.due[name]
+                elif may_remove:
+                    removed.append(name)
+                continue
+            resource = self._lookup(Reference(state.kind, name))
+            if resource is None:
+                blocked = True
+            elif state.sent.get(name) == resource.version:
+                del state.due[name]
+            elif is_routing and not self._may_send(state, name, resource):
+                blocked = True
+            else:
+                size += resource.size_bytes
+                if size > RESPONSE_BYTES_MAX and versions and not complete:
+                    break
+                versions[name] = resource.version
+        return ResourceDiff(versions, removed, blocked)
+
+    def _mark_sent(self, state: AckState, versions: Mapping[str, str]) -> str:
+        """Records a response with these versions as in flight, and returns its nonce."""
+        self._count += 1
+        state.mark_sent(str(self._count), versions)
+        if state.kind is ResourceType.CLUSTER:
+            endpoints = self._endpoints
+            for name in {each for cluster in versions for each in self._endpoints_of(cluster)}:
+                if name in endpoints.named:
+                    endpoints.resend(name)
+        return state.nonce
+
+    def _endpoints_of(self, cluster: str) -> list[str]:
+        resource = self._lookup(Reference(ResourceType.CLUSTER, cluster))
+        references = resource.refers_to if resource else ()
+        return [name for kind, name in references if kind is ResourceType.ENDPOINTS]
+
+    # ---- make before break ---------------------------------------------------------------------
+
+    def _may_send(self, state: AckState, name: str, resource: VisibleResource) -> bool:
+        """Returns whether the client has everything that a listener or route table refers to."""
+        clusters = self.states[ResourceType.CLUSTER]
+        # Clusters that the client's current version refers to are never removed, so skip them.
+        before = (
+            self._referenced_clusters.get((state.kind, name), _NOTHING)
+            if state.sent.get(name)
+            else _NOTHING
+        )
+        for each in resource.refers_to:
+            if each in before or each.type is not clusters.kind:
+                continue
+            if (clusters.wildcard or each.name in clusters.named) and not self._is_usable(
+                clusters, each.name
+            ):
+                return False
+        if len(resource.refers_to) >= MANY_RESOURCES:
+            # Leave out clusters that do not exist yet, so that they are checked once they do.
+            self._referenced_clusters[state.kind, name] = frozenset(
+                each for each in resource.refers_to if clusters.acked.get(each.name) != ABSENT
+            )
+        else:
+            self._referenced_clusters.pop((state.kind, name), None)
+        return True
+
+    def _is_usable(self, clusters: AckState, name: str) -> bool:
+        """Returns whether the client can route requests to a cluster."""
+        return self._has(clusters, name) and (
+            name in clusters.nacks
+            or all(self._has(self._endpoints, each) for each in self._endpoints_of(name))
+        )
+
+    def _has(self, state: AckState, name: str) -> bool:
+        """Returns whether the client has some version of a resource or has NACKed it. A NACKed
+        resource never blocks others."""
+        version = state.acked.get(name)
+        if version != ABSENT:
+            return version is not None or name in state.nacks
+        resource = self._lookup(Reference(state.kind, name))
+        return resource is not None and resource.version == ABSENT
+
+    def _may_remove(self) -> bool:
+        """Returns whether the client uses the latest version of everything that refers to
+        clusters."""
+        routing_states = [self.states[kind] for kind in _ROUTING_TYPES]
+        if not self.dependencies.is_complete or any(
+            state.due or state.in_flight or state.nacks for state in routing_states
+        ):
+            return False
+        if self.dependencies.may_have_unused:
+            self._prune()
+        # A client that has just reconnected may not have reported its resources yet.
+        return all(
+            state.opened or not self.dependencies.names[state.kind] for state in routing_states
+        )
+
+    def _prune(self) -> None:
+        """Drops the resources that the client no longer needs."""
+        roots = [Reference(kind, name) for kind in ResourceType for name in self.states[kind].named]
+        roots += [Reference(ResourceType.LISTENER, name) for name in self._listeners]
+        dropped = self.dependencies.prune(roots)
+        for kind, name in dropped:
+            if name in self.states[kind].sent:
+                self.states[kind].due[name] = None
+        self._dropped(dropped)

@@ -1,0 +1,511 @@
+"""One connected xDS client: handles its requests and sends it the resources that it needs."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
+from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, with_announced_upstreams
+from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType
+from kvstore.extensions.mesh.proxies import Proxy, RejectedResource, ResourceStatus
+from kvstore.extensions.mesh.xds.ack_state import ABSENT, Nack
+from kvstore.extensions.mesh.xds.authorization import ClientAccess
+from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
+from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
+from kvstore.extensions.mesh.xds.dependencies import VisibleResource
+from kvstore.extensions.mesh.xds.limits import MANY_RESOURCES, NAMES_MAX
+from kvstore.extensions.mesh.xds.messages import (
+    SECRET,
+    ClientInfo,
+    ParsedRequest,
+    read_request,
+    response,
+    secrets,
+)
+from kvstore.extensions.mesh.xds.session import Push
+from kvstore.extensions.mesh.xds.sotw import SotwSession
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.model.names import ServiceName
+
+__all__ = ("EndpointSubscriber", "StreamHost", "XdsStream", "proxy_of")
+
+_LOG = logging.getLogger(__name__)
+
+
+class _Hidden(NamedTuple):
+    """Placeholder for a resource that the client may not read."""
+
+    version: str = ABSENT
+    refers_to: tuple[Reference, ...] = ()
+    size_bytes: int = 0
+
+
+_HIDDEN: Final = _Hidden()
+_ENDPOINTS: Final = ResourceType.ENDPOINTS
+_KINDS: Final = {
+    ResourceType.CLUSTER: "cluster",
+    ResourceType.ENDPOINTS: "endpoints",
+    ResourceType.LISTENER: "listener",
+    ResourceType.ROUTES: "routes",
+}
+"""Human-readable names of the resource types."""
+_TOO_MANY: Final = EtcdError(
+    Code.RESOURCE_EXHAUSTED,
+    f"discovery: too many subscriptions; the maximum is {NAMES_MAX} resources per type",
+)
+
+
+class StreamHost(Protocol):
+    """The interface that a stream needs from the xDS server."""
+
+    @property
+    def cache(self) -> ResourceCache:
+        """The resource cache shared by all clients."""
+
+    @property
+    def name(self) -> str:
+        """The name of the member."""
+
+    @property
+    def revision(self) -> int:
+        """The store revision that the resources reflect."""
+
+    def own(self, client: XdsClient) -> Iterable[Reference]:
+        """Returns the listeners that a client receives without naming them."""
+
+    def schedule(self) -> None:
+        """Schedules the building of missing resources."""
+
+    def acknowledged(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
+        """Handles a client's ACK or NACK of these endpoints."""
+
+    def disconnected(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
+        """Handles the disconnection of a client that had these endpoints."""
+
+
+class XdsStream:
+    """One xDS client and its cache subscriptions."""
+
+    def __init__(
+        self,
+        member: StreamHost,
+        access: ClientAccess,
+        writer: StreamWriter,
+        now_ms: int,
+        *,
+        sotw: bool,
+    ) -> None:
+        self._member = member
+        self._cache = member.cache
+        self._writer = writer
+        self._wake = writer.wake
+        self._sotw = sotw
+        self.access = access
+        self.peer = writer.peer
+        self.since_ms = now_ms
+        self.client: ClientInfo | None = None
+        """None until the client has sent its node."""
+        self.acked = 0
+        """The store revision of the last endpoints that the client ACKed."""
+        self.configured = 0
+        """The last mesh configuration revision for which `is_configured` was true."""
+        self.closed = False
+        self._needs_inbound = False
+        """Whether the client requests inbound configuration."""
+        self._items: dict[Reference, CacheEntry] = {}
+        self._previous: dict[Reference, CacheEntry] = {}
+        """Previous versions of entries, used until the replacements that the client now shares are
+        built."""
+        self._last_sent: dict[ResourceType, tuple[int, dict[str, BuildResult]]] = {}
+        """The revision and contents of the last response of each type."""
+        self.nack_sources: dict[Reference, tuple[str, ...]] = {}
+        """The mesh resources from which each NACKed xDS resource was generated."""
+        self._replies: deque[bytes] = deque()
+        kind = SotwSession if sotw else DeltaSession
+        self.session: DeltaSession | SotwSession = kind(self._lookup, self._own, self._release)
+
+    # ---- requests ------------------------------------------------------------------------------
+
+    def received(self, payload: bytes) -> None:
+        """Handles one request. Raises EtcdError."""
+        parsed = read_request(payload, sotw=self._sotw)
+        if self.client is None:
+            if parsed.client is None:
+                raise EtcdError(Code.INVALID_ARGUMENT, "discovery: the first request has no node")
+            self.client = parsed.client
+            self._needs_inbound = bool(parsed.client.node.inbound or parsed.client.node.gateway)
+            self._check_identity()
+        request = parsed.request
+        if request is None:
+            self._handle_other_type(parsed)
+            return
+        if len(parsed.names) > NAMES_MAX:  # processing every name would block the event loop
+            raise _TOO_MANY
+        if request.kind is not _ENDPOINTS:
+            self._learn(request.kind, parsed.names)
+        session = self.session
+        state = session.states[request.kind]
+        in_flight = state.in_flight
+        if isinstance(request, DeltaRequest):
+            assert isinstance(session, DeltaSession)
+            nacks = session.handle_request(request)
+        else:
+            assert isinstance(session, SotwSession)
+            nacks = session.handle_request(request)
+        if in_flight and in_flight.nonce == request.nonce:
+            self._on_ack(request.kind, nacks)
+        if len(state.named) > NAMES_MAX:
+            raise _TOO_MANY
+        if session.has_pending:
+            self._wake()
+
+    def _learn(self, kind: ResourceType, names: Iterable[str]) -> None:
+        """Infers more about the client from the names that it requests. Raises EtcdError."""
+        if kind is ResourceType.LISTENER and not self._needs_inbound:
+            self._needs_inbound = any(name.startswith(INBOUND) for name in names)
+            self._check_identity()
+        if kind is ResourceType.CLUSTER:
+            self._learn_calls(names)
+
+    def _learn_calls(self, clusters: Iterable[str]) -> None:
+        """Infers further upstream services of the client from cluster names."""
+        client = self.client
+        assert client is not None
+        node = with_announced_upstreams(client.node, clusters)
+        if node is not client.node:
+            self.client = client._replace(node=node)
+            self.resubscribe()
+
+    def _check_identity(self) -> None:
+        """Raises EtcdError if the client requests inbound configuration that its user may not
+        receive."""
+        if self._needs_inbound and self.client is not None:
+            self.access.check_identity(self.client.node)
+
+    def _handle_other_type(self, parsed: ParsedRequest) -> None:
+        """Handles a request for any type other than the four cached ones.
+
+        Secrets are served as file paths, and all other types are reported as absent. No other
+        resource waits for these.
+        """
+        if parsed.error:
+            text = "proxy cannot load a certificate on its host: %s"
+            _LOG.warning(text, parsed.error, extra={"proxy": self.name})
+        if parsed.names and not self._sotw:
+            revision, member = self._member.revision, self._member.name
+            if parsed.type_url == SECRET:
+                self._replies.extend(secrets(parsed.names, revision, member))
+            else:
+                self._reply(parsed.type_url, "0", (), parsed.names, revision)
+            self._wake()
+
+    def _on_ack(self, kind: ResourceType, nacks: Sequence[Nack]) -> None:
+        revision, results = self._last_sent.pop(kind)
+        for each in nacks:
+            sources = tuple(map(str, results[each.name].documents))
+            self.nack_sources[Reference(kind, each.name)] = sources
+            _LOG.warning(
+                "proxy rejected an xDS update and kept its previous configuration: %s",
+                each.text,
+                extra={"proxy": self.name, "resource": each.name, "documents": list(sources)},
+            )
+        if kind is _ENDPOINTS:
+            if not nacks:
+                self.acked = revision
+            self._member.acknowledged(self, results.values())
+
+    # ---- responses -----------------------------------------------------------------------------
+
+    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
+        """Returns responses to send."""
+        size = 0
+        responses: list[bytes] = []
+        while len(responses) < max_messages and size < max_bytes:
+            if not self._replies:
+                push = self.session.next()
+                if push is None:
+                    break
+                self._send(push)
+            responses.append(self._replies.popleft())
+            size += len(responses[-1])
+        return responses
+
+    def _send(self, push: Push) -> None:
+        items = [self._entry_for(Reference(push.kind, name)) for name in push.names]
+        revision = self._member.revision
+        results = {item.reference.name: item.result for item in items}
+        self._last_sent[push.kind] = revision, results
+        results.update(dict.fromkeys(push.removed, BuildResult(None)))
+        self._reply(push.kind, push.nonce, items, push.removed, revision)
+
+    def _reply(
+        self,
+        type_url: str,
+        nonce: str,
+        items: Iterable[CacheEntry],
+        removed: Sequence[str],
+        revision: int,
+    ) -> None:
+        self._replies.append(
+            response(
+                type_url,
+                nonce,
+                items,
+                removed,
+                revision=revision,
+                member=self._member.name,
+                sotw=self._sotw,
+            )
+        )
+
+    # ---- resources -----------------------------------------------------------------------------
+
+    def _own(self) -> Iterable[Reference]:
+        assert self.client is not None
+        return self._member.own(self.client.node)
+
+    def _lookup(self, reference: Reference) -> VisibleResource | None:
+        item = self._entry_for(reference)
+        if not item.is_built:
+            return None
+        access = self.access
+        return item if access.permit(item.result, reference.type) else _HIDDEN
+
+    def _entry_for(self, reference: Reference) -> CacheEntry:
+        item = self._previous.get(reference) if self._previous else None
+        if item is None:
+            item = self._items.get(reference)
+        if item is None:
+            item = self._items[reference] = self._subscribe(reference)
+        return item
+
+    def _subscribe(self, reference: Reference) -> CacheEntry:
+        assert self.client is not None
+        node = self.client.node
+        if reference.name.startswith((PROXY, EDGE)) and not self.access.unrestricted:
+            node = replace(node, may_read=self.access.reader)
+        item = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
+        self._member.schedule()
+        return item
+
+    def _release(self, dropped: Iterable[Reference]) -> None:
+        for reference in dropped:
+            self._previous.pop(reference, None)
+            item = self._items.pop(reference, None)
+            if item is not None:
+                self._cache.unsubscribe(item, self)
+
+    def on_update(self, item: CacheEntry) -> None:
+        """Handles a cache entry that was built or has a new version."""
+        if item.reference.type is _ENDPOINTS and not self._previous and self._push_endpoints(item):
+            return
+        self._previous.pop(item.reference, None)
+        self.session.on_resource(item.reference)
+        self._wake()
+
+    def _push_endpoints(self, item: CacheEntry) -> bool:
+        """Fast path: sends an endpoint update immediately if nothing is pending. Returns whether it
+        did."""
+        if self._replies or not self.access.permit(item.result, _ENDPOINTS):
+            return False
+        name = item.reference.name
+        nonce = self.session.push_endpoints(name, item.version)
+        if not nonce:
+            return False
+        member = self._member
+        revision = member.revision
+        self._last_sent[_ENDPOINTS] = revision, {name: item.result}
+        reply = response(
+            _ENDPOINTS, nonce, (item,), revision=revision, member=member.name, sotw=self._sotw
+        )
+        if not self._writer.offer(reply):
+            self._replies.append(reply)
+            self._wake()
+        return True
+
+    def resubscribe(self, only: Collection[Reference] | None = None) -> None:
+        """Resubscribes after a configuration change that may have altered resource sharing.
+
+        Unless `only` lists the affected resources, the client's listeners are also recomputed.
+        """
+        if self.client is None:
+            return
+        for reference in list(self._items) if only is None else only:
+            item = self._items.get(reference)
+            if item is None:
+                continue
+            new = self._subscribe(reference)
+            if new is not item:
+                self._items[reference] = new
+                if new.is_built:
+                    self.on_update(new)
+                elif item.is_built:
+                    self._previous[reference] = item.copy()
+                self._cache.unsubscribe(item, self)
+        if only is None:
+            self.session.refresh_listeners()
+            self._wake()
+
+    def reauthorize(self) -> None:
+        """Re-authorizes the client after a change to users or roles."""
+        try:
+            differs = self.access.reauthorize()
+            if differs:
+                self._check_identity()
+        except EtcdError as error:
+            self._writer.finish(error)
+            return
+        if differs:
+            self.resubscribe()
+            for reference in list(self._items):
+                self.session.on_resource(reference)
+            self._wake()
+
+    def close(self) -> None:
+        """Releases all subscriptions after the client has disconnected."""
+        self.closed = True
+        items = (*self._items.values(), *self._previous.values())
+        results = [each.result for each in items if each.reference.type is ResourceType.ENDPOINTS]
+        self._release([*self._items])
+        # The session's callbacks form reference cycles with this stream.
+        kind = SotwSession if self._sotw else DeltaSession
+        self.session = kind(lambda _reference: None, lambda: (), lambda _dropped: None)
+        self._member.disconnected(self, results)
+
+    # ---- status --------------------------------------------------------------------------------
+
+    @property
+    def name(self) -> str:
+        """The client's self-reported name."""
+        return self.client.node.name if self.client else ""
+
+    def is_configured(self) -> bool:
+        """Returns whether the client has ACKed or NACKed the current version of its own listeners
+        and their route tables."""
+        references = list(self._own())
+        tables = self.session.states[ResourceType.ROUTES]
+        while references:
+            reference = references.pop()
+            item, state = self._items.get(reference), self.session.states[reference.type]
+            if item is None or not self._cache.is_current(item):
+                return False
+            rejected = state.nacks.get(reference.name)
+            if rejected and rejected.version == item.version:
+                continue
+            if state.acked.get(reference.name, ABSENT) != item.version:
+                return False
+            # Envoy never requests the table of a filter chain that an older one displaces.
+            references += (
+                it for it in item.refers_to if it.type is tables.kind and it.name in tables.named
+            )
+        return True
+
+    def entries_for_service(self, service: ServiceName) -> Iterator[CacheEntry]:
+        """Returns the client's entries that depend on a service's instances."""
+        if len(self._items) > MANY_RESOURCES:
+            return self._own_of(self._cache.dependents(service), service)
+        # Scan the client's own entries, because the cache may hold many more for other clients.
+        own = [each for each in self._items.values() if each.result.basis.has(service)]
+        return self._own_of(own, service)
+
+    def _own_of(self, items: Iterable[CacheEntry], service: ServiceName) -> Iterator[CacheEntry]:
+        for item in items:
+            if self._items.get(item.reference) is item:
+                yield item
+        for reference, before in self._previous.items():
+            # The client uses the old entry until the new one is built.
+            if before.result.basis.has(service):
+                yield self._items[reference]
+
+    def subscribes_to(self, service: ServiceName) -> bool:
+        """Returns whether the client receives a service's endpoints."""
+        return any(self._endpoints_of(service))
+
+    def has_acked_endpoints(self, service: ServiceName) -> bool:
+        """Returns whether the client has ACKed a service's latest endpoints."""
+        state = self.session.states[ResourceType.ENDPOINTS]
+        return all(
+            not item.is_stale and state.acked.get(item.reference.name) == item.version
+            for item in self._endpoints_of(service)
+        )
+
+    def _endpoints_of(self, service: ServiceName) -> Iterator[CacheEntry]:
+        state = self.session.states[ResourceType.ENDPOINTS]
+        return (
+            item
+            for item in self._own_of(self._cache.with_endpoints(service), service)
+            if item.reference.type is state.kind
+            and item.reference.name in state.named
+            and self.access.permit(item.result, state.kind)
+        )
+
+
+class EndpointSubscriber(NamedTuple):
+    """Adapts a client to the subscriber interface of `kvstore.registry.subscribers` for one
+    service."""
+
+    stream: XdsStream
+    service: ServiceName
+
+    @property
+    def id(self) -> str:
+        """The client's name."""
+        return self.stream.name
+
+    @property
+    def acked(self) -> int:
+        """The last revision that the client acknowledged."""
+        return self.stream.acked
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client has disconnected."""
+        return self.stream.closed
+
+    def has_acked(self, revision: int) -> bool:
+        """Returns whether the client has ACKed the service's latest endpoints, which are at least
+        as new as `revision`."""
+        del revision
+        return self.stream.has_acked_endpoints(self.service)
+
+
+# ---- status reports -----------------------------------------------------------------------------
+
+
+def proxy_of(stream: XdsStream, service: ServiceName | None) -> Proxy:
+    """Returns a client's status report. If `service` is given, it includes the resources that
+    depend on that service."""
+    user = stream.access.user
+    return Proxy(
+        name=stream.name,
+        agent=stream.client.agent if stream.client else "",
+        peer=stream.peer,
+        user=user.user if user else "",
+        since_ms=stream.since_ms,
+        revision=stream.acked,
+        taken=tuple(_resource_statuses(stream, service)) if service else (),
+        refused=tuple(_nack_reports(stream)),
+        hidden=tuple(stream.access.hidden),
+    )
+
+
+def _resource_statuses(stream: XdsStream, service: ServiceName) -> Iterator[ResourceStatus]:
+    for item in stream.entries_for_service(service):
+        kind, name = item.reference
+        state = stream.session.states[kind]
+        if stream.session.wants(state, name):
+            version = state.acked.get(name, ABSENT)
+            is_newest = version == item.version and not item.is_stale
+            yield ResourceStatus(_KINDS[kind], name, version, is_newest)
+
+
+def _nack_reports(stream: XdsStream) -> Iterator[RejectedResource]:
+    for state in stream.session.states.values():
+        for each in state.nacks.values():
+            sources = stream.nack_sources.get(Reference(state.kind, each.name), ())
+            yield RejectedResource(_KINDS[state.kind], each.name, each.text, sources)

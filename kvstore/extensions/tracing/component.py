@@ -1,0 +1,50 @@
+"""Connects tracing to a running member."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from kvstore.base.async_import import load
+from kvstore.extensions.tracing.grpc_calls import trace_methods
+from kvstore.extensions.tracing.requests import Sampler
+from kvstore.extensions.tracing.settings import TracingConfig
+from kvstore.server.component import ComponentContext
+from kvstore.store.node.stages import StageRecorder
+
+__all__ = ("tracing",)
+
+_LOG = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIterator[None]:
+    """Traces the member's client requests while the context is active."""
+    # The member is already running, so slow imports must not block its event loop.
+    await load("kvstore.extensions.tracing.exporter")
+    await load("kvstore.extensions.tracing.http_requests")
+    from kvstore.extensions.tracing.exporter import Exporter
+    from kvstore.extensions.tracing.http_requests import tracing_middleware
+
+    node = context.node
+    member = {
+        "kvstore.member.name": node.config.name,
+        "kvstore.member.id": f"{node.member_id:x}",
+        "kvstore.cluster.id": f"{node.cluster_id:x}",
+    }
+    exporter = await asyncio.to_thread(Exporter, config, member, context.metrics.registry)
+    sampler = Sampler(config.rate_per_million, exporter)
+    running = node.running
+    running.core.recorder = StageRecorder(running.loop.is_turning)
+    trace_methods(context.api.table, sampler)
+    context.middlewares.append(tracing_middleware(sampler))
+    _LOG.info(
+        "distributed tracing enabled",
+        extra={"address": config.address, "sampling_rate": config.rate_per_million},
+    )
+    try:
+        yield
+    finally:
+        await asyncio.to_thread(exporter.close)

@@ -1,0 +1,180 @@
+"""Builds spans with the OpenTelemetry SDK and sends them to the collector, in a thread.
+
+The event loop only appends to a bounded queue. While the queue is full, requests are not sampled.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from typing import Final
+
+import grpc
+from opentelemetry.context import Context
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON
+from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from prometheus_client import CollectorRegistry, Counter
+
+from kvstore.extensions.tracing.otlp import EXPORT_METHOD, encode_request, encode_span
+from kvstore.extensions.tracing.requests import RequestTrace
+from kvstore.extensions.tracing.settings import TracingConfig
+from kvstore.store.node.stages import Stage
+
+__all__ = ("Exporter",)
+
+_LOG = logging.getLogger(__name__)
+_SCOPE_NAME: Final = "kvstore"
+MAX_QUEUED: Final = 2048
+"""The queue length at which sampling stops. Requests in flight may still double it."""
+_BATCH_SPANS: Final = 512
+_BACKLOG: Final = 64
+"""The queue length from which the next export starts without waiting for `_INTERVAL_S`."""
+_INTERVAL_S: Final = 0.5
+_EXPORT_TIMEOUT_S: Final = 10.0
+_CLOSE_TIMEOUT_S: Final = 0.25
+_YIELD_S: Final = 0.0002
+"""The pause after each request's spans. Without it, this thread would keep the GIL from the event
+loop for a whole switch interval."""
+_CHANNEL_OPTIONS: Final = (("grpc.max_reconnect_backoff_ms", 5000),)
+
+
+class _Encoder(SpanProcessor):
+    """Collects the encoded spans of the next export."""
+
+    def __init__(self) -> None:
+        self.spans: list[bytes] = []
+
+    def on_end(self, span: ReadableSpan) -> None:
+        self.spans.append(encode_span(span))
+
+
+class Exporter:
+    """Exports finished requests until it is closed."""
+
+    def __init__(
+        self, config: TracingConfig, attributes: dict[str, str], metrics: CollectorRegistry
+    ) -> None:
+        """`attributes` describe the member."""
+        attributes = {**attributes, "service.name": config.service_name}
+        if config.instance_id:
+            attributes["service.instance.id"] = config.instance_id
+        self._resource = Resource.create(attributes)
+        self._encoder = _Encoder()
+        # Only sampled requests get here.
+        provider = TracerProvider(ALWAYS_ON, self._resource, shutdown_on_exit=False)
+        provider.add_span_processor(self._encoder)
+        self._tracer = provider.get_tracer(_SCOPE_NAME)
+        self._propagator = TraceContextTextMapPropagator()
+        # The propagator warns about each invalid header, so any client could flood the log.
+        logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
+        self._exported = Counter(
+            "kvstore_tracing_exported_spans", "Spans that the collector received.", registry=metrics
+        )
+        self._dropped = Counter(
+            "kvstore_tracing_dropped_spans",
+            "Spans lost because an export failed or the queue was full.",
+            registry=metrics,
+        )
+        self._address = config.address
+        self._channel = grpc.insecure_channel(f"dns:///{config.address}", _CHANNEL_OPTIONS)
+        self._export = self._channel.unary_unary(EXPORT_METHOD)
+        self._failing = False
+        self._queue: deque[tuple[RequestTrace, Stage | None]] = deque()
+        self._closing = threading.Event()
+        self._closed = False
+        self._thread = threading.Thread(target=self._run, name="tracing", daemon=True)
+        self._thread.start()
+
+    def admit(self) -> bool:
+        if len(self._queue) < MAX_QUEUED:
+            return True
+        self._dropped.inc()
+        return False
+
+    def put(self, request: RequestTrace, stage: Stage | None) -> None:
+        if len(self._queue) < 2 * MAX_QUEUED:
+            self._queue.append((request, stage))
+        else:
+            self._dropped.inc(1 if stage else 1 + len(request.stages))
+
+    def close(self) -> None:
+        """Exports the queued spans for at most `_CLOSE_TIMEOUT_S`, and discards the rest."""
+        self._closing.set()
+        self._thread.join(0 if self._failing else _CLOSE_TIMEOUT_S)
+        self._closed = True
+        self._channel.close()  # cancels an export in flight
+        self._thread.join(_CLOSE_TIMEOUT_S)
+
+    def _run(self) -> None:
+        closing = False
+        while not closing:
+            closing = self._closing.wait(_INTERVAL_S)
+            while self._queue and not self._closed:
+                try:
+                    self._export_batch()
+                except Exception:
+                    if not self._closed:
+                        _LOG.exception("cannot export spans; please report this error")
+                if self._failing or (len(self._queue) < _BACKLOG and not closing):
+                    break
+
+    def _export_batch(self) -> None:
+        spans = self._encoder.spans = []
+        while self._queue and len(spans) < _BATCH_SPANS and not self._closed:
+            request, stage = self._queue.popleft()
+            if stage is None:
+                self._build_request(request)
+            else:
+                self._build_stage(request, stage)
+            if not self._closing.is_set():
+                time.sleep(_YIELD_S)
+        try:
+            self._export(encode_request(self._resource, _SCOPE_NAME, spans), _EXPORT_TIMEOUT_S)
+        except grpc.RpcError as error:
+            self._dropped.inc(len(spans))
+            if not (self._failing or self._closed):
+                _LOG.warning(
+                    "cannot export spans to %s: %s; they are dropped until an OTLP gRPC receiver "
+                    "responds at --distributed-tracing-address",
+                    self._address,
+                    error.code().name,
+                )
+            self._failing = True
+        else:
+            self._exported.inc(len(spans))
+            if self._failing:
+                _LOG.info("exporting spans to %s again", self._address)
+            self._failing = False
+
+    def _build_request(self, request: RequestTrace) -> None:
+        span = self._tracer.start_span(
+            request.name,
+            self._propagator.extract(request.parent),
+            SpanKind.SERVER,
+            request.attributes,
+            start_time=request.unix_ns(request.began),
+        )
+        if request.failed:
+            span.set_status(StatusCode.ERROR)
+        span.end(request.unix_ns(request.ended))
+        request.span_context = set_span_in_context(span)
+        for stage in request.stages:
+            self._build_stage(request, stage)
+
+    def _build_stage(self, request: RequestTrace, stage: Stage) -> None:
+        parent = request.span_context
+        if not isinstance(parent, Context):  # the request's own span was dropped
+            self._dropped.inc()
+            return
+        began = request.unix_ns(stage.began)
+        span = self._tracer.start_span(
+            stage.name, parent, attributes=stage.attributes, start_time=began
+        )
+        if stage.failed:
+            span.set_status(StatusCode.ERROR)
+        span.end(request.unix_ns(stage.ended))

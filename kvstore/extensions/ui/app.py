@@ -1,0 +1,177 @@
+"""Routes requests for the web UI and its API, and applies the checks common to all routes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from aiohttp import web
+
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.mesh.ui.gateway import GatewayHandlers
+from kvstore.extensions.mesh.ui.mesh import MeshHandlers
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
+from kvstore.extensions.ui.events import EventHandlers
+from kvstore.extensions.ui.keys import KeyHandlers
+from kvstore.extensions.ui.login import LoginHandlers
+from kvstore.extensions.ui.openapi import OpenApiHandlers
+from kvstore.extensions.ui.overview import OverviewHandlers
+from kvstore.extensions.ui.registration import RegistrationHandlers
+from kvstore.extensions.ui.request import ApiRequest
+from kvstore.extensions.ui.response import UiApiError, to_api_error
+from kvstore.extensions.ui.routes import BASE, ROUTES, ApiRoute
+from kvstore.extensions.ui.service_list import ServiceList
+from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
+from kvstore.extensions.ui.static_files import StaticFiles
+from kvstore.extensions.ui.write_access import WriteAccess
+from kvstore.frontends.http.api_base import HttpApi
+from kvstore.frontends.http.authentication import LoginCache
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.instances import ValidationError
+
+__all__ = ("WebUi",)
+
+_LOG = logging.getLogger(__name__)
+Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
+_SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
+
+
+class WebUi(HttpApi):
+    """The web UI and HTTP API of one member."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._authenticator = context.authenticator
+        self.users = context.node.users
+        self._logins = LoginCache(context.authenticator, context.calls)
+        self._write_access = WriteAccess(context)
+        self._static_files = StaticFiles()
+        self._calls = context.calls
+        self._login = LoginHandlers(self._logins, context.node.cluster_id)
+        self.stats = MemberStats(context.node, context.calls.table)
+        self._catalog = context.registry.catalog
+        service_list = ServiceList(self._catalog)
+        self._events = EventHandlers(context, service_list)
+        groups = (
+            OverviewHandlers(context, service_list, self._write_access),
+            ServiceHandlers(context, service_list),
+            RegistrationHandlers(context),
+            HistoryHandlers(context),
+            self._events,
+            KeyHandlers(context),
+            MeshHandlers(context),
+            GatewayHandlers(context),
+            ClusterHandlers(context, self.stats),
+            self._login,
+            OpenApiHandlers(),
+        )
+        self._handlers = {route.name: _handler(groups, route.name) for route in ROUTES}
+        self._paths = _paths()
+
+    def stop(self) -> None:
+        """Closes event streams and rejects further writes."""
+        self._events.stop()
+        self.stats.stop()
+        self._calls.stop()
+
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+        match error:
+            case UiApiError():
+                problem = error
+            case ValidationError():
+                text = str(error)
+                problem = UiApiError(
+                    HTTPStatus.BAD_REQUEST, "invalid", text, "Correct the request."
+                )
+            case BodyTooLargeError():
+                problem = UiApiError(
+                    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                    "too_large",
+                    f"the request body exceeds {error.max_bytes} bytes",
+                    "Send a smaller request.",
+                )
+            case EtcdError():
+                problem = to_api_error(error)
+            case ConnectionError() | web.HTTPException():
+                return None
+            case _:
+                _LOG.error("%s %s failed", request.method, request.path, exc_info=error)
+                problem = to_api_error(EtcdError(Code.INTERNAL, "internal server error"))
+        return problem.respond()
+
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        path = request.rel_url.raw_path
+        if not path.startswith("/api"):
+            return await self._static_files.handle(request)
+        methods, names = self._find(path)
+        if not methods:
+            raise UiApiError(HTTPStatus.NOT_FOUND, "not_found", "unknown path", _SEE_OPENAPI)
+        route = methods.get("GET" if request.method == "HEAD" else request.method)
+        if route is None:
+            raise UiApiError(
+                HTTPStatus.METHOD_NOT_ALLOWED,
+                "method_not_allowed",
+                f"{request.method} is not allowed; use {', '.join(methods)}",
+                _SEE_OPENAPI,
+                {"Allow": ", ".join(methods)},
+            )
+        if route.is_write:
+            self._write_access.check_origin(request)
+        token = ""
+        if not route.is_open:
+            if route.is_write:
+                self._write_access.check_caller(request)
+            token = await self._logins.token(request, self._login.token(request))
+        if route.needs_catalog and not self._catalog.ready:
+            await self._wait_for_services()
+        caller = self._authenticator.caller(request, token)
+        api_request = ApiRequest(request, route, names, caller, token, self._authenticator)
+        return await self._handlers[route.name](api_request)
+
+    async def _wait_for_services(self) -> None:
+        try:
+            async with asyncio.timeout(limits.READY_WAIT_S):
+                await self._catalog.wait_ready()
+        except TimeoutError:
+            raise UiApiError(
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                "unavailable",
+                "this member is starting and has not loaded the service catalog yet",
+                "Use another member, or try again shortly.",
+            ) from None
+
+    def _find(self, path: str) -> tuple[Mapping[str, ApiRoute], Mapping[str, bytes]]:
+        """Returns the routes for a path, by HTTP method, and the path parameters."""
+        for pattern, methods in self._paths:
+            match = pattern.fullmatch(path)
+            if match is not None:
+                names = {key: unquote_to_bytes(text) for key, text in match.groupdict().items()}
+                return methods, names
+        return {}, {}
+
+
+def _handler(groups: tuple[object, ...], name: str) -> Handler:
+    for group in groups:
+        handler: Handler | None = getattr(group, name, None)
+        if handler is not None:
+            return handler
+    raise LookupError(f"no handler for route {name}")
+
+
+def _paths() -> list[tuple[re.Pattern[str], dict[str, ApiRoute]]]:
+    """Groups the routes by path pattern. Only the {key} parameter may contain slashes."""
+    by_path: dict[str, dict[str, ApiRoute]] = {}
+    for route in ROUTES:
+        by_path.setdefault(route.path, {})[route.method] = route
+    return [(_pattern(path), methods) for path, methods in by_path.items()]
+
+
+def _pattern(path: str) -> re.Pattern[str]:
+    names = re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", path).replace("(?P<key>[^/]+)", "(?P<key>.+)")
+    return re.compile(f"{BASE}{names}/?" if "<key>" not in names else f"{BASE}{names}")

@@ -1,0 +1,382 @@
+"""Streams changes as server-sent events. Each event is built once for all listeners, and only if
+there are any.
+
+Changes flow from the catalog through the service list cache (`ServiceList`) into one queue per
+listener, and changes close together in time are batched. An event's ID is the revision up to which
+everything has been sent. A client that reconnects with that ID misses nothing: it receives either
+the changes since then or an event with the JSON field "anew" set, which means that it must reload
+everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping
+from http import HTTPStatus
+from typing import Any, Final
+
+from aiohttp import web
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.key_events import KeyUpdate, reset_event, watch_keys
+from kvstore.extensions.ui.keys import prefix_end
+from kvstore.extensions.ui.overview import alarms, cluster_status
+from kvstore.extensions.ui.request import ApiRequest, reject
+from kvstore.extensions.ui.response import UiApiError, json_text
+from kvstore.extensions.ui.service_list import RowChanges, ServiceList
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.model.names import ServiceName
+from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.store.node.users import UserPermissions
+
+__all__ = ("EventHandlers",)
+
+_LOG = logging.getLogger(__name__)
+_HEADERS: Final[Mapping[str, str]] = {
+    "Content-Type": "text/event-stream; charset=utf-8",
+    "Cache-Control": "no-store",
+    "X-Accel-Buffering": "no",  # otherwise nginx buffers events until it has 4 KB
+    "X-Content-Type-Options": "nosniff",
+}
+_KEEPALIVE: Final = b": all quiet\n"
+
+
+class _Scope:
+    """The services that a listener subscribes to. Equal scopes share encoded events."""
+
+    __slots__ = ("key", "names", "namespace")
+
+    def __init__(self, names: str, namespace: str) -> None:
+        self.namespace = namespace
+        requested = frozenset(name for each in names.split(",") if (name := each.strip()))
+        self.names = frozenset() if "*" in requested else requested
+        """The subscribed service names. Empty means all."""
+        self.key = (self.names, namespace)
+
+    def covers(self, service: ServiceName) -> bool:
+        return self.namespace in ("", service.namespace) and (
+            not self.names or service.service in self.names
+        )
+
+
+class _ServicesEvent:
+    """A services event, encoded once for each distinct combination of scope and permissions."""
+
+    def __init__(self, changes: RowChanges) -> None:
+        self.changes = changes
+        self._encoded: dict[object, bytes] = {}
+
+    def encoded(self, scope: _Scope, permissions: UserPermissions | None) -> bytes:
+        """Returns the event filtered by scope and permissions, or empty bytes if nothing
+        remains."""
+        key = (scope.key, permissions)
+        encoded_event = self._encoded.get(key)
+        if encoded_event is None:
+            encoded_event = self._encoded[key] = self._encode(scope, permissions)
+        return encoded_event
+
+    def _encode(self, scope: _Scope, permissions: UserPermissions | None) -> bytes:
+        changes = self.changes
+
+        def visible(service: ServiceName) -> bool:
+            return scope.covers(service) and may_read(permissions, service)
+
+        rows = [line.text for line in changes.rows if visible(line.name)]
+        removed = [each._asdict() for each in changes.removed if visible(each)]
+        if not (rows or removed or changes.reset):
+            return b""
+        return (
+            "event: services\ndata: "
+            f'{{"revision":{changes.revision},"anew":{json_text(changes.reset)},"services":[{",".join(rows)}],"gone":{json_text(removed)}}}\n'
+        ).encode()
+
+
+class _Listener:
+    """One open stream."""
+
+    def __init__(
+        self, scope: _Scope | None, *, cluster: bool, sent_revisions: dict[str, int]
+    ) -> None:
+        self.scope = scope
+        self.cluster = cluster
+        self.sent_revisions = sent_revisions
+        """For each kind of event, the revision up to which everything has been sent."""
+        self.waiting: deque[_ServicesEvent | bytes] = deque()
+        self.keys: deque[KeyUpdate] = deque()
+        self.has_capacity = asyncio.Event()
+        """Set when the queue of key events has free capacity."""
+        self.woken = asyncio.Event()
+        self.written_at = asyncio.get_running_loop().time()
+        self.closed = False
+
+    def put(self, event: _ServicesEvent | bytes) -> None:
+        """Queues an event. A listener that falls too far behind is disconnected, and catches up
+        when it reconnects."""
+        if len(self.waiting) >= limits.LISTENER_EVENTS_MAX:
+            self.waiting.clear()
+            self.close()
+        else:
+            self.waiting.append(event)
+            self.woken.set()
+
+    async def put_keys(self, update: KeyUpdate) -> None:
+        """Queues a key event, waiting while the queue is full."""
+        while len(self.keys) >= limits.LISTENER_KEYS_MAX:
+            self.has_capacity.clear()
+            await self.has_capacity.wait()
+        self.keys.append(update)
+        self.woken.set()
+
+    def close(self, *_: object) -> None:
+        """Closes the stream."""
+        self.closed = True
+        self.woken.set()
+
+    def take(self, permissions: UserPermissions | None) -> Iterator[bytes]:
+        """Yields the queued events, filtered by the given permissions."""
+        while self.keys:
+            revision, event = self.keys.popleft()
+            self.sent_revisions["keys"] = max(self.sent_revisions["keys"], revision)
+            yield event
+        self.has_capacity.set()
+        while self.waiting:
+            item = self.waiting.popleft()
+            if isinstance(item, bytes):
+                yield item
+            elif self.scope is not None:
+                self.sent_revisions["services"] = max(
+                    self.sent_revisions["services"], item.changes.revision
+                )
+                yield item.encoded(self.scope, permissions)
+
+
+class EventHandlers:
+    """Serves GET /events."""
+
+    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+        self._context = context
+        self._service_list = service_list
+        self._listeners: dict[_Listener, None] = {}
+        self._pump: asyncio.Task[None] | None = None
+        self._stopped = False
+        self._revision = 0
+        """The revision up to which service changes have been broadcast."""
+        self._cluster = b""
+        """The latest cluster event."""
+
+    def stop(self) -> None:
+        """Closes all streams, so that their clients fail over to another member."""
+        self._stopped = True
+        for listener in self._listeners:
+            listener.close()
+        if self._pump is not None:
+            self._pump.cancel()
+
+    async def events(self, req: ApiRequest) -> web.StreamResponse:
+        """Streams events until the client disconnects."""
+        if req.request.method == "HEAD":
+            return web.Response(headers=_HEADERS)
+        if self._stopped or len(self._listeners) >= limits.LISTENERS_MAX:
+            reason = "the member is shutting down" if self._stopped else "too many streams are open"
+            raise UiApiError(
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                "busy",
+                f"cannot open an event stream: {reason}",
+                "Use another member.",
+            )
+        after = _after(req)
+        if after:
+            await self._wait_for_revision(after)
+        services, keys, cluster = req.has("services"), req.has("keys"), req.flag("cluster")
+        if not (services or keys or cluster):
+            services = cluster = True
+        # The pump sends changes from this point on. Earlier ones are queued below.
+        await self._broadcast_services()
+        changes = await self._service_list.changes_since(after or self._revision)
+        # A client with a later revision was connected to another cluster, or to this one before a
+        # restore. Reset it; otherwise it would receive nothing until the revision caught up.
+        is_ahead = after > changes.revision
+        start = after if after and not is_ahead else changes.revision
+        subscribed = {"services": services, "keys": keys, "cluster": cluster}
+        sent_revisions = {kind: start for kind, enabled in subscribed.items() if enabled}
+        scope = _Scope(req.text("services"), req.text("namespace")) if services else None
+        listener = _Listener(scope, cluster=cluster, sent_revisions=sent_revisions)
+        key_watch = self._watch_keys(req, listener) if keys else None
+        self._listeners[listener] = None
+        try:
+            self._start_pump()
+            if after:
+                listener.put(_ServicesEvent(changes))
+            if is_ahead and keys:
+                listener.put(reset_event(start))
+            if cluster:
+                listener.put(self._cluster)
+            return await self._stream(req, listener)
+        except ConnectionResetError:  # the client disconnected during a write
+            return web.Response()
+        finally:
+            self._listeners.pop(listener, None)
+            if key_watch is not None:
+                key_watch.cancel()
+                await asyncio.wait((key_watch,))
+
+    def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
+        prefix = req.key("keys")
+        range_end = prefix_end(prefix) or b"\0"
+        self._context.node.users.permit_range(PRINCIPAL.get(), prefix or b"\0", range_end)
+        key_watch = asyncio.create_task(
+            watch_keys(
+                self._context.calls,
+                req.caller,
+                prefix,
+                listener.sent_revisions["keys"],
+                listener.put_keys,
+                lambda: self._context.node.revision,
+            ),
+            name="web UI key watch",
+        )
+        key_watch.add_done_callback(_discard_error)
+        key_watch.add_done_callback(listener.close)
+        return key_watch
+
+    async def _wait_for_revision(self, revision: int) -> None:
+        """Waits until this member has reached a revision that the client saw on another member."""
+        catalog = self._context.registry.catalog
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + limits.READY_WAIT_S
+        # Poll, because any write advances the revision and no callback reports them all.
+        while catalog.revision < revision and clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(limits.REVISION_POLL_S)
+
+    async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
+        response = web.StreamResponse(headers=_HEADERS)
+        await response.prepare(req.request)
+        await _write(
+            req, response, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values())
+        )
+        authenticator = self._context.authenticator
+        while not listener.closed:
+            listener.woken.clear()
+            permissions = None
+            if authenticator.enabled:
+                try:  # this also keeps the token alive
+                    permissions = await authenticator.authenticate(req.request, req.token)
+                except EtcdError as error:
+                    detach(error)
+                    break
+                if permissions is not None and not permissions.authenticated:
+                    break  # authentication was enabled in the meantime
+            parts = [
+                b"%bid: %d\n\n" % (event, min(listener.sent_revisions.values()))
+                for event in listener.take(permissions)
+                if event
+            ]
+            if parts:
+                listener.written_at = asyncio.get_running_loop().time()
+                await _write(req, response, b"".join(parts))
+            else:
+                await listener.woken.wait()
+        return response
+
+    # ---- the pump --------------------------------------------------------------------------
+
+    def _start_pump(self) -> None:
+        """Starts the pump unless it is running."""
+        if self._pump is None or self._pump.done():
+            self._cluster = self._cluster_event()
+            self._pump = asyncio.get_running_loop().create_task(
+                self._run_pump(), name="web UI events"
+            )
+            self._pump.add_done_callback(self._on_pump_done)
+
+    async def _run_pump(self) -> None:
+        """Broadcasts changes while there are listeners."""
+        while self._listeners:
+            try:
+                async with asyncio.timeout(limits.CLUSTER_S):
+                    await self._service_list.changed.wait()
+            except TimeoutError:
+                pass
+            self._service_list.changed.clear()
+            cpu_start = time.thread_time()
+            await self._broadcast_services()
+            self._broadcast_cluster()
+            self._send_keepalives()
+            await asyncio.sleep(0)  # let the listeners write to their connections
+            rest_s = limits.EVENTS_DELAY_FACTOR * (time.thread_time() - cpu_start)
+            await asyncio.sleep(min(max(rest_s, limits.EVENTS_DELAY_S), limits.EVENTS_DELAY_MAX_S))
+
+    async def _broadcast_services(self) -> None:
+        changes = await self._service_list.changes_since(self._revision)
+        self._revision = changes.revision
+        if changes.rows or changes.removed or changes.reset:
+            event = _ServicesEvent(changes)
+            for listener in self._listeners:
+                if listener.scope is not None:
+                    listener.put(event)
+
+    def _broadcast_cluster(self) -> None:
+        cluster = self._cluster_event()
+        if cluster != self._cluster:
+            self._cluster = cluster
+            for listener in self._listeners:
+                if listener.cluster:
+                    listener.put(cluster)
+
+    def _send_keepalives(self) -> None:
+        """Sends a keepalive comment and the current revision to idle listeners."""
+        quiet_since = asyncio.get_running_loop().time() - limits.KEEPALIVE_S
+        progress = _ServicesEvent(RowChanges(self._revision, (), ()))
+        for listener in self._listeners:
+            if listener.written_at < quiet_since and not listener.waiting:
+                listener.put(progress)
+                listener.put(_KEEPALIVE)
+
+    def _on_pump_done(self, pump: asyncio.Task[None]) -> None:
+        """Closes all streams if the pump failed, so that their clients reconnect."""
+        if not pump.cancelled() and (error := pump.exception()) is not None:
+            _LOG.error(
+                "the web UI event stream failed; please report this as a bug", exc_info=error
+            )
+            for listener in self._listeners:
+                listener.close()
+
+    def _cluster_event(self) -> bytes:
+        node = self._context.node
+        payload: dict[str, Any] = {"cluster": cluster_status(node), "alarms": alarms(node)}
+        return f"event: cluster\ndata: {json_text(payload)}\n".encode()
+
+
+async def _write(req: ApiRequest, response: web.StreamResponse, data: bytes) -> None:
+    """Writes to a client. Aborts the connection and raises ConnectionResetError if the client stops
+    reading."""
+    try:
+        async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
+            await response.write(data)
+    except TimeoutError:
+        if req.request.transport is not None:
+            req.request.transport.abort()
+        raise ConnectionResetError("write timed out") from None
+
+
+def _discard_error(task: asyncio.Task[None]) -> None:
+    """Discards the error of a rejected watch. The stream is closed, and the client gets the error
+    when it reconnects."""
+    if not task.cancelled() and isinstance(error := task.exception(), EtcdError):
+        detach(error)
+
+
+def _after(req: ApiRequest) -> int:
+    """Returns the last revision that the client has seen, or 0 for a new client."""
+    text = req.request.headers.get("Last-Event-ID", "").strip()
+    if not text:
+        return req.number("after")
+    revision = parse_unsigned(text)
+    if revision is None:
+        reject(f"invalid Last-Event-ID {text!r:.60}: expected a revision")
+    return revision

@@ -1,0 +1,280 @@
+"""REST endpoints for keys, including a paginated folder view."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import quote
+
+from aiohttp import web
+
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
+from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.users import UserPermissions
+
+__all__ = ("KeyHandlers", "key_json", "prefix_end", "key_value_json")
+
+_KV: Final = "/etcdserverpb.KV/"
+
+
+def key_json(key: bytes) -> dict[str, str]:
+    """Returns a key in human-readable and URL-encoded form."""
+    return {"key": key.decode(errors="backslashreplace"), "path": quote(key, safe="")}
+
+
+def key_value_json(kv: Any) -> dict[str, Any]:
+    """Returns a key with its value in base64 and, if it is valid UTF-8, as text."""
+    try:
+        text = kv.value.decode()
+    except UnicodeDecodeError:
+        text = None
+    return {
+        **key_json(kv.key),
+        "value": base64.b64encode(kv.value).decode(),
+        "text": text,
+        **_revisions_json(kv.create_revision, kv.mod_revision, kv.version, kv.lease),
+    }
+
+
+def _revisions_json(create: int, mod: int, version: int, lease: int) -> dict[str, Any]:
+    return {
+        "create_revision": create,
+        "mod_revision": mod,
+        "version": version,
+        "lease": f"{lease & (1 << 64) - 1:x}" if lease else "",
+    }
+
+
+def _folder(folder: Any) -> dict[str, Any]:
+    prefix = folder.prefix.decode(errors="backslashreplace")
+    path = quote(folder.prefix, safe="")
+    return {"prefix": prefix, "path": path, "count": folder.count, "more": folder.more}
+
+
+class KeyHandlers(HandlerGroup):
+    """Serves the /keys endpoints."""
+
+    def __init__(self, context: ServerContext) -> None:
+        super().__init__(context)
+        self._max_bytes = context.max_request_bytes
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    async def keys(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /keys"""
+        prefix, delimiter = req.key("prefix"), req.key("delimiter")
+        start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
+        revision = self._node.revision
+        folders: dict[bytes, str] = {}
+        keys: list[str] = []
+        next_cursor = ""
+        for first, stop in _readable(self._authenticator.permissions(), start, prefix_end(prefix)):
+            remaining = limit - len(folders) - len(keys)
+            if remaining <= 0:
+                next_cursor = _write_cursor(first)
+                break
+            level = await self._list_level((first, stop), len(prefix), delimiter, remaining)
+            async for folder in time_sliced(level.folders):
+                # A folder may span several readable ranges.
+                folders.setdefault(folder.prefix, json_text(_folder(folder)))
+            async for key, it in time_sliced(level.keys):
+                fields = {
+                    **key_json(key),
+                    **_revisions_json(it.create, it.main, it.version, it.lease),
+                }
+                keys.append(json_text(fields))
+            if level.last:
+                is_folder = level.last in folders
+                next_cursor = _write_cursor(
+                    prefix_end(level.last) if is_folder else level.last + b"\0"
+                )
+                break
+        return respond_json(
+            f'{{"revision":{revision},"folders":[{",".join(folders.values())}],'
+            f'"keys":[{",".join(keys)}],"next":{json_text(next_cursor)}}}'.encode()
+        )
+
+    async def key(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /keys/{key}"""
+        if req.flag("history"):
+            return await self._history(req)
+        key, revision = req.keys["key"], req.number("revision")
+        request = RangeRequest(key=key, revision=revision, serializable=req.flag("serializable"))
+        response = await self._calls.call(f"{_KV}Range", request, req.caller)
+        if not response.kvs:
+            when = f" at revision {revision}" if revision else ""
+            raise UiApiError(
+                HTTPStatus.NOT_FOUND,
+                "not_found",
+                f"key {key_json(key)['key']!r:.200} not found{when}",
+                "Use GET /api/v1/keys?prefix=… to list keys.",
+            )
+        kv = response.kvs[0]
+        tag = {"ETag": f'"{kv.mod_revision}"'}
+        if req.text("as") == "json":
+            return respond(
+                {"revision": response.header.revision, **key_value_json(kv)}, headers=tag
+            )
+        return web.Response(
+            body=kv.value, headers={**_HEADERS, **tag, "Content-Type": _content_type(kv)}
+        )
+
+    async def _history(self, req: ApiRequest) -> web.StreamResponse:
+        """Returns the versions of a key, newest first."""
+        key, before = req.keys["key"], req.number("revision")
+        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
+        versions, next_cursor = await self._node.reading(
+            lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
+            linearizable=False,
+        )
+        versions_json = [
+            key_value_json(
+                KeyValue(key=key, mod_revision=revision) if kv is None else KeyValue.FromString(kv)
+            )
+            for revision, kv in versions
+        ]
+        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
+        return respond(
+            {"revision": self._node.revision, "versions": versions_json, "next": next_cursor}
+        )
+
+    async def _list_level(
+        self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
+    ) -> Any:
+        return await self._node.reading(
+            lambda view: view.list_level(span, cut, delimiter, limit), linearizable=False
+        )
+
+    # ---- writing ---------------------------------------------------------------------------
+
+    async def put_key(self, req: ApiRequest) -> web.StreamResponse:
+        """PUT /keys/{key}"""
+        put = PutRequest(
+            key=req.keys["key"],
+            value=await req.body(self._max_bytes),
+            lease=_lease(req.text("lease")),
+        )
+        conditions = _conditions(req)
+        if not conditions:
+            response = await self._calls.call(f"{_KV}Put", put, req.caller)
+            return respond({"revision": response.header.revision})
+        return await self._change(req, conditions, RequestOp(request_put=put))
+
+    async def delete_key(self, req: ApiRequest) -> web.StreamResponse:
+        """DELETE /keys/{key}"""
+        delete = DeleteRangeRequest(key=req.keys["key"])
+        conditions = _conditions(req)
+        if not conditions:
+            response = await self._calls.call(f"{_KV}DeleteRange", delete, req.caller)
+            return respond({"revision": response.header.revision, "deleted": response.deleted})
+        return await self._change(req, conditions, RequestOp(request_delete_range=delete))
+
+    async def _change(
+        self, req: ApiRequest, conditions: Sequence[Compare], change: RequestOp
+    ) -> web.Response:
+        """Applies a change if the request's preconditions hold."""
+        request = TxnRequest(compare=conditions, success=[change])
+        response = await self._calls.call(f"{_KV}Txn", request, req.caller)
+        if not response.succeeded:
+            raise UiApiError(
+                HTTPStatus.PRECONDITION_FAILED,
+                "changed",
+                "precondition failed: the key was modified, so nothing was changed",
+                "Read the key again before retrying.",
+            )
+        body = {"revision": response.header.revision}
+        deleted = response.responses[0].response_delete_range.deleted
+        return respond({**body, "deleted": deleted} if req.route.name == "delete_key" else body)
+
+
+_HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    # A value may contain HTML. The sandbox keeps it from running scripts in this origin.
+    "Content-Security-Policy": "default-src 'none'; sandbox",
+}
+
+
+def _content_type(kv: Any) -> str:
+    """Returns a value's content type, so that browsers display text and download anything else."""
+    try:
+        kv.value.decode()
+    except UnicodeDecodeError:
+        return "application/octet-stream"
+    return "text/plain; charset=utf-8"
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Returns the first key after all keys with this prefix, or None if there is none."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
+
+
+def _readable(
+    permissions: UserPermissions | None, start: bytes, stop: bytes | None
+) -> list[tuple[bytes, bytes | None]]:
+    """Returns the parts of a range that the client may read."""
+    return [(start, stop)] if permissions is None else permissions.readable.within(start, stop)
+
+
+def _write_cursor(key: bytes | None) -> str:
+    """Encodes a key as a pagination cursor. The cursor is empty at the end."""
+    return "" if key is None else base64.urlsafe_b64encode(key).decode()
+
+
+def _cursor(text: str) -> bytes:
+    try:
+        return base64.b64decode(text, b"-_", validate=True)
+    except (ValueError, binascii.Error):
+        reject(f"invalid after {text!r:.60}: expected the `next` value of an earlier response")
+
+
+def _lease(text: str) -> int:
+    try:
+        lease = int(text or "0", 16)
+    except ValueError:
+        lease = -1
+    if not 0 <= lease < 1 << 63:
+        reject(f"invalid lease {text!r:.60}: expected a hexadecimal ID such as 32695410dcc0ca06")
+    return lease
+
+
+def _conditions(req: ApiRequest) -> list[Compare]:
+    """Converts the If-Match and If-None-Match headers to transaction comparisons."""
+    key, headers = req.keys["key"], req.request.headers
+    compares = []
+    text = headers.get("If-None-Match")
+    if text is not None:
+        if text.strip() != "*":
+            reject(f"invalid If-None-Match {text!r:.60}: only * is supported")
+        compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0))
+    text = headers.get("If-Match")
+    if text is None:
+        return compares
+    if text.strip() == "*":
+        compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=0))
+        return compares
+    revision = parse_unsigned(text.strip().removeprefix("W/").strip('"'), digits=18)
+    if revision is None:
+        reject(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
+    compares.append(
+        Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
+    )
+    return compares

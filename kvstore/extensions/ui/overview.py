@@ -1,0 +1,97 @@
+"""The overview endpoint: cluster health and alarms, service totals and the current user."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from aiohttp import web
+
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
+from kvstore.extensions.ui.response import respond
+from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
+from kvstore.extensions.ui.write_access import WriteAccess
+from kvstore.frontends.http.context import ServerContext
+from kvstore.pb.names import alarm_name
+from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.store.node.node import Node
+
+__all__ = ("OverviewHandlers", "alarms", "cluster_status")
+
+_CLEARED_BY: Final = {
+    "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",
+    "CORRUPT": "kvstore endpoint hashkv --cluster; kvstore alarm disarm",
+}
+
+
+def cluster_status(node: Node) -> dict[str, Any]:
+    """Returns the members and the overall health of the cluster."""
+    members = node.machine.members
+    connected = {node.member_id, *node.connected_members}
+    leader = node.leader_id
+    voters = [each.id for each in members.values() if not each.is_learner]
+    reached = sum(each in connected for each in voters)
+    return {
+        "id": f"{node.cluster_id:x}",
+        "healthy": bool(leader) and 2 * reached > len(voters) and not node.alarms(),
+        "leader": members[leader].name if leader in members else "",
+        "member": node.config.name,
+        "members": [
+            {
+                "id": f"{each.id:x}",
+                "name": each.name,
+                "leader": each.id == leader,
+                "learner": each.is_learner,
+                "connected": each.id in connected,
+            }
+            for each in sorted(members.values(), key=lambda each: each.name)
+        ],
+    }
+
+
+def alarms(node: Node) -> list[dict[str, str]]:
+    """Returns the active alarms, each with the commands that clear it."""
+    members = node.machine.members
+    active = []
+    for member, number in node.alarms():
+        unknown = f"{member:x}" if member else "unknown member"
+        name = members[member].name if member in members else unknown
+        kind = alarm_name(number)
+        active.append({"member": name, "alarm": kind, "clear": _CLEARED_BY.get(kind, "")})
+    return active
+
+
+class OverviewHandlers(HandlerGroup):
+    """Serves GET /overview."""
+
+    def __init__(
+        self, context: ServerContext, service_list: ServiceList, write_access: WriteAccess
+    ) -> None:
+        super().__init__(context)
+        self._service_list = service_list
+        self._write_access = write_access
+
+    async def overview(self, req: ApiRequest) -> web.StreamResponse:
+        """Returns everything that the web UI needs for its first render."""
+        rows = await self._service_list.rows()
+        permissions = self._authenticator.permissions()
+        if permissions is not None:
+            rows = [each for each in rows if may_read(permissions, each.name)]
+        principal = PRINCIPAL.get()
+        return respond(
+            {
+                "cluster": cluster_status(self._node),
+                "services": {
+                    "total": len(rows),
+                    "unhealthy": sum(each.health != HEALTHY for each in rows),
+                    "failing": sum(each.health == FAILING for each in rows),
+                    "instances": sum(each.instances for each in rows),
+                },
+                "revision": self._service_list.revision,
+                "authentication": self._authenticator.enabled,
+                "user": principal.user
+                if principal is not None and self._authenticator.enabled
+                else "",
+                "may_write": self._write_access.may_change(req.request),
+                "alarms": alarms(self._node),
+            }
+        )

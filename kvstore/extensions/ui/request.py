@@ -1,0 +1,211 @@
+"""Parses and validates the path parameters, query parameters and body of an API request."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final, NoReturn, TypeVar
+from urllib.parse import parse_qsl
+
+from aiohttp import web
+
+from kvstore.base.audit_notes import note_body
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.response import UiApiError
+from kvstore.extensions.ui.routes import BASE, ApiRoute, Param
+from kvstore.frontends.grpc.in_process import CallerInfo
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.bodies import parse_body, read_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
+from kvstore.model.names import InstanceName, ServiceName, check_instance_id, check_label
+from kvstore.registry.authorization import may_read
+
+__all__ = ("ApiRequest", "HandlerGroup", "permit", "read_query", "reject")
+
+Value = str | int | bool | bytes
+T = TypeVar("T")
+
+_TRUE: Final = frozenset(("true", "1", "yes", "on", ""))
+"""A parameter without a value, such as `?cluster`, is true."""
+_FALSE: Final = frozenset(("false", "0", "no", "off"))
+
+
+def reject(message: str, do: str = "Correct the request.") -> NoReturn:
+    """Rejects the request with 400 Bad Request."""
+    raise UiApiError(HTTPStatus.BAD_REQUEST, "invalid", message, do)
+
+
+def permit(authenticator: HttpAuthenticator, service: ServiceName) -> None:
+    """Raises unless the client currently has read permission on the whole service."""
+    permissions = authenticator.permissions()
+    if permissions is not None and not may_read(permissions, service):
+        raise permissions.error
+
+
+class HandlerGroup:
+    """Base class of a group of API handlers. Each handler method is named after its route."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._node = context.node
+        self._registry = context.registry
+        self._calls = context.calls
+        self._authenticator = context.authenticator
+
+
+class ApiRequest:
+    """An API request with validated query parameters."""
+
+    def __init__(
+        self,
+        request: web.Request,
+        route: ApiRoute,
+        names: Mapping[str, bytes],
+        caller: CallerInfo,
+        token: str,
+        authenticator: HttpAuthenticator,
+    ) -> None:
+        self.request = request
+        self.route = route
+        self.keys = names
+        """The raw path parameters."""
+        self.caller = caller
+        """The client's identity for in-process gRPC calls."""
+        self.token = token
+        """The client's authentication token."""
+        self._authenticator = authenticator
+        self._explicit = read_query(request.rel_url.raw_query_string, route)
+        self._params = {each.name: each.default for each in route.params} | self._explicit
+
+    def name(self, name: str) -> str:
+        """Returns a path parameter, which must be valid UTF-8."""
+        try:
+            return self.keys[name].decode()
+        except UnicodeDecodeError:
+            reject(f"the {name} in the path is not valid UTF-8")
+
+    def has(self, name: str) -> bool:
+        """Returns whether a query parameter is present."""
+        return name in self._explicit
+
+    def _value(self, name: str, kind: type[T]) -> T:
+        value = self._params[name]
+        assert isinstance(value, kind), name
+        return value
+
+    def key(self, name: str) -> bytes:
+        """Returns a key or key prefix parameter."""
+        return self._value(name, bytes)
+
+    def text(self, name: str) -> str:
+        """Returns a string parameter or its default."""
+        return self._value(name, str)
+
+    def number(self, name: str) -> int:
+        """Returns an integer parameter or its default."""
+        return self._value(name, int)
+
+    def flag(self, name: str) -> bool:
+        """Returns a boolean parameter or its default."""
+        return self._params[name] is True
+
+    async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
+        """Returns the body. Raises `BodyTooLargeError`."""
+        return await read_body(self.request, max_bytes, self._authenticator.require_user)
+
+    async def json(self) -> dict[str, Any]:
+        """Returns the JSON object in the body, or an empty dict if there is no body."""
+        body = await self.body()
+        if not body.strip():
+            return {}
+        kind = content_type(self.request)
+        if not is_json(kind):
+            raise UiApiError(
+                HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+                "not_json",
+                f"expected a JSON body, but the content type is {kind or 'missing'}",
+                "Send it with the header `Content-Type: application/json` (curl --json).",
+            )
+        try:
+            fields = await parse_body(body, _parse_json)
+        except (ValueError, RecursionError) as error:
+            reject(f"the body is not valid JSON: {error}")
+        if not isinstance(fields, dict):
+            reject("the body must be a JSON object")
+        note_body(dict(fields))  # handlers remove fields
+        return fields
+
+    async def string_fields(self, *names: str) -> dict[str, str]:
+        """Returns the JSON object in the body, which may contain only the given string fields."""
+        fields = await self.json()
+        for name, value in fields.items():
+            if name not in names:
+                reject(f"unknown field {name!r:.60}; valid fields are {', '.join(names)}")
+            if value is not None and not isinstance(value, str):
+                reject(f"{name} must be a string")
+        return {name: value for name, value in fields.items() if value is not None}
+
+    def service(self) -> ServiceName:
+        """Returns the service named in the path."""
+        return ServiceName(
+            check_label(self.text("namespace"), "namespace"),
+            check_label(self.name("service"), "service"),
+        )
+
+    def instance(self) -> InstanceName:
+        """Returns the instance named in the path."""
+        return InstanceName(*self.service(), check_instance_id(self.name("id")))
+
+
+def _parse_json(body: bytes) -> Any:
+    return json.loads(body.decode("utf-8-sig"))
+
+
+def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
+    """Parses the query string. Raises `UiApiError` for an unknown or invalid parameter."""
+    if not query:
+        return {}
+    declared = {each.name: each for each in route.params}
+    values: dict[str, Value] = {}
+    try:
+        # Keys may contain arbitrary bytes.
+        pairs = parse_qsl(query, True, errors="surrogateescape", max_num_fields=limits.PARAMS_MAX)
+    except ValueError:
+        reject(f"the query has more than {limits.PARAMS_MAX} parameters")
+    for name, text in pairs:
+        param = declared.get(name)
+        if param is None:
+            hint = (
+                f"valid parameters are {', '.join(declared)}"
+                if declared
+                else "this operation takes no parameters"
+            )
+            reject(f"unknown parameter {name!r:.60}", f"See {BASE}/openapi.json: {hint}.")
+        values[name] = _value(param, text)
+    return values
+
+
+def _value(param: Param, text: str) -> Value:
+    if isinstance(param.default, bytes):
+        return text.encode(errors="surrogateescape")
+    if not text.isascii():
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            reject(f"{param.name} is not valid UTF-8")
+    if isinstance(param.default, str):
+        if param.choices and text not in param.choices:
+            reject(f"invalid {param.name} {text!r:.60}: must be one of {', '.join(param.choices)}")
+        return text
+    stripped = text.strip()
+    if isinstance(param.default, bool):
+        if stripped.lower() not in _TRUE and stripped.lower() not in _FALSE:
+            reject(f"invalid {param.name} {text!r:.60}: expected true or false")
+        return stripped.lower() in _TRUE
+    number = parse_unsigned(stripped)
+    if number is None:
+        reject(f"invalid {param.name} {text!r:.60}: expected a non-negative integer")
+    if number > param.maximum:
+        reject(f"invalid {param.name} {stripped}: the maximum is {param.maximum}")
+    return number

@@ -1,0 +1,316 @@
+"""Caches each service's row of the service list as JSON, and keeps it current while clients are
+reading it.
+
+A change re-renders one row, regardless of the number of clients. Each row records the revision at
+which it changed, so a reconnecting client receives only newer rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from kvstore.extensions.ui import limits, representations
+from kvstore.extensions.ui.response import json_text
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.instances import ROUTABLE, Status
+from kvstore.model.names import ServiceName
+from kvstore.model.routability import routable
+from kvstore.registry.catalog import (
+    Catalog,
+    CatalogEntry,
+    Delta,
+    SelfPreservationRecord,
+    Subscription,
+)
+
+__all__ = ("ServiceList", "InstanceSummary", "ServiceRow", "RowChanges", "summarize")
+
+FAILING, IMPAIRED, HEALTHY = range(3)
+"""Health levels: no instance is routable, some instances have problems, or there are no
+problems."""
+_HEALTH_NAMES = ("failing", "impaired", "well")
+_PROBLEM_STATUSES = frozenset((Status.DOWN, Status.DEGRADED, Status.UNKNOWN))
+"""Statuses that indicate a problem rather than an operator's decision."""
+
+
+class ServiceRow(NamedTuple):
+    """One service's row."""
+
+    health: int
+    name: ServiceName
+    """Rows are sorted by `health`, then `name`."""
+    since: int
+    """The revision at which the row last changed."""
+    instances: int
+    text: str
+    """The row as JSON."""
+    words: str
+    """The text that filters search."""
+
+    @property
+    def cursor(self) -> str:
+        """The row's pagination cursor. Cursors sort like rows, because a comma sorts before every
+        character of a name."""
+        return f"{self.health},{self.name.namespace},{self.name.service}"
+
+
+class RowChanges(NamedTuple):
+    """The changes since a revision."""
+
+    revision: int
+    """The revision up to which these changes are complete."""
+    rows: Sequence[ServiceRow]
+    removed: Sequence[ServiceName]
+    reset: bool = False
+    """Whether the changes are no longer known, so that the client must reload everything."""
+
+
+class ServiceList:
+    """One member's cache of service rows."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._rows: dict[ServiceName, ServiceRow] = {}
+        """Rows by service, with the most recently changed last."""
+        self._order: list[ServiceRow] | None = None
+        self._guards: dict[ServiceName, SelfPreservationRecord] = {}
+        self._dirty: set[ServiceName] | None = None
+        """Services whose rows must be refreshed. None means all."""
+        self._removed: deque[tuple[int, ServiceName]] = deque()
+        self._removed_after = 0
+        """`_removed` covers the services removed after this revision."""
+        self._revision = 0
+        self._lock = asyncio.Lock()
+        self._subscription: Subscription | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self.changed = asyncio.Event()
+        """Set when rows may have changed."""
+
+    @property
+    def revision(self) -> int:
+        """The revision that the rows reflect."""
+        return self._revision
+
+    async def rows(self) -> Sequence[ServiceRow]:
+        """Returns the current rows, least healthy first. Callers must not modify the list."""
+        await self._sync()
+        if self._order is None:
+            self._order = sorted(self._rows.values())
+        return self._order
+
+    async def row(self, name: ServiceName) -> ServiceRow | None:
+        """Returns the current row of one service."""
+        await self._sync()
+        return self._rows.get(name)
+
+    async def changes_since(self, after: int) -> RowChanges:
+        """Returns the changes after a revision."""
+        await self._sync()
+        if after < self._removed_after or after > self._revision:
+            return RowChanges(self._revision, (), (), reset=True)
+        rows = list(takewhile(lambda row: row.since > after, reversed(self._rows.values())))
+        removed = {
+            name: None for at, name in self._removed if at > after and name not in self._rows
+        }
+        return RowChanges(self._revision, rows, list(removed))
+
+    def close(self) -> None:
+        """Drops the cache and unsubscribes from the catalog."""
+        if self._subscription is not None:
+            self._subscription.close()
+            self._subscription = None
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        self._rows, self._order, self._dirty = {}, None, None
+
+    # ---- refreshing ------------------------------------------------------------------------
+
+    async def _sync(self) -> None:
+        """Brings the rows up to date."""
+        await self._catalog.wait_ready()
+        async with self._lock:
+            self._touch()
+            await self._refresh()
+
+    def _touch(self) -> None:
+        """Subscribes to the catalog if necessary and restarts the idle timer."""
+        if self._subscription is None:
+            self._subscription = self._catalog.subscribe(self._on_deltas)
+            self._dirty = None
+            self._removed.clear()
+            self._removed_after = self._catalog.revision
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(limits.CACHE_IDLE_S, self.close)
+
+    def _on_deltas(self, deltas: Sequence[Delta] | None) -> None:
+        """Only marks services as dirty, because this runs while the member is applying entries."""
+        if deltas is None:
+            self._dirty = None
+        elif self._dirty is not None:
+            self._dirty.update(delta.name.of for delta in deltas)
+        self.changed.set()
+
+    async def _refresh(self) -> None:
+        catalog = self._catalog
+        revision = catalog.revision
+        guards = dict(catalog.guards)
+        if self._dirty is None:
+            names: Iterable[ServiceName] = {**self._rows, **catalog.services}
+        else:
+            names = self._dirty
+            names |= {
+                name
+                for name in guards.keys() | self._guards.keys()
+                if guards.get(name) is not self._guards.get(name)
+            }
+        self._dirty, self._guards = set(), guards
+        try:
+            async for name in time_sliced(names):
+                await self._refresh_row(name)
+        except BaseException:  # the client may disconnect during the refresh
+            self._dirty = None
+            raise
+        self._revision = revision
+
+    async def _refresh_row(self, name: ServiceName) -> None:
+        """Refreshes one service's row, which may then be newer than the others."""
+        revision, service = self._catalog.revision, self._catalog.service(name)
+        if service is None:
+            if self._rows.pop(name, None) is not None:
+                self._order = None
+                self._record_removal(revision, name)
+            return
+        entries = list(service.entries.values())
+        row = await _build_row(name, entries, self._guards.get(name), revision)
+        before = self._rows.get(name)
+        if before is None or before.text != row.text:
+            self._rows.pop(name, None)
+            self._rows[name] = row
+            self._order = None
+
+    def _record_removal(self, revision: int, name: ServiceName) -> None:
+        self._removed.append((revision, name))
+        while len(self._removed) > limits.REMOVED_MAX:
+            self._removed_after = self._removed.popleft()[0]
+
+
+async def _build_row(
+    name: ServiceName,
+    entries: Sequence[CatalogEntry],
+    guard: SelfPreservationRecord | None,
+    since: int,
+) -> ServiceRow:
+    counts: Counter[str] = Counter()
+    versions: Counter[str] = Counter()
+    zones: Counter[str] = Counter()
+    tags: dict[str, None] = {}
+    stale = 0
+    healthy: list[InstanceSummary] = []
+    async for entry in time_sliced(entries):
+        summary = summarize(entry)
+        if summary is None:
+            continue
+        counts[summary.status] += 1
+        if summary.version:
+            versions[summary.version] += 1
+        if summary.zone:
+            zones[summary.zone] += 1
+        if summary.tags:
+            tags.update(dict.fromkeys(summary.tags))
+        stale += summary.stale
+        if summary.status in ROUTABLE:
+            healthy.append(summary)
+    health = HEALTHY
+    if not healthy:
+        health = FAILING
+    elif stale or guard is not None or not _PROBLEM_STATUSES.isdisjoint(counts):
+        health = IMPAIRED
+    fields: dict[str, Any] = {
+        "namespace": name.namespace,
+        "service": name.service,
+        "health": _HEALTH_NAMES[health],
+        "instances": counts.total(),
+        "routable": len(routable(healthy)),
+        "stale": stale,
+        "counts": dict(sorted(counts.items())),
+        "versions": dict(sorted(versions.items())),
+        "zones": dict(sorted(zones.items())),
+        "tags": sorted(tags),
+        # This value is the same on every member, regardless of when it started.
+        "revision": max((entry.revision for entry in entries), default=0),
+        "guard": None if guard is None else representations.self_preservation(name, guard),
+    }
+    words = " ".join((*name, _HEALTH_NAMES[health], *counts, *versions, *zones, *tags)).lower()
+    return ServiceRow(health, name, since, counts.total(), json_text(fields), words)
+
+
+# ---- instance summaries --------------------------------------------------------------------------
+
+
+class InstanceSummary(NamedTuple):
+    """The instance fields that the service list needs."""
+
+    status: str
+    version: str
+    zone: str
+    tags: tuple[str, ...]
+    stale: bool
+    weight: int = 1
+
+
+_TAIL: Final = re.compile(
+    rb'"stale":(true|false),"status":"([A-Z_]+)","tags":(\[[^]\\]*\]),"ttl_s":\d+,'
+    rb'"version":"([^"\\]*)","weight":(\d+),"zone":"([^"\\]*)"\}'
+)
+
+
+@lru_cache(maxsize=limits.SUMMARY_CACHE_SIZE)
+def _parse_tail(tail: bytes) -> InstanceSummary | None:
+    """Parses the summary from the end of a value written by the registry. Returns None for any
+    other layout."""
+    match = _TAIL.fullmatch(tail)
+    if match is None:
+        return None
+    stale, status, tags, version, weight, zone = match.groups()
+    try:
+        return InstanceSummary(
+            status.decode(),
+            version.decode(),
+            zone.decode(),
+            tuple(json.loads(tags)),
+            stale == b"true",
+            int(weight),
+        )
+    except ValueError:
+        return None
+
+
+def summarize(entry: CatalogEntry) -> InstanceSummary | None:
+    """Returns an instance's summary, or None if the value is not an instance.
+
+    Most values are only partly parsed, because a full parse takes a hundred times as long.
+    """
+    if not entry.is_parsed:
+        summary = _parse_tail(entry.value[entry.value.rfind(b'"stale":') :])
+        if summary is not None:
+            return summary
+    instance = entry.instance
+    if instance is None:
+        return None
+    return InstanceSummary(
+        str(instance.status),
+        instance.version,
+        instance.zone,
+        instance.tags,
+        instance.stale,
+        instance.weight,
+    )

@@ -1,0 +1,228 @@
+"""Read-only registry endpoints: services, instances and their history."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any
+
+from aiohttp import web
+
+from kvstore.base.go_values import BadValueError, parse_timestamp
+from kvstore.extensions.ui import limits, representations
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
+from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
+from kvstore.extensions.ui.service_list import ServiceList, ServiceRow
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.fast_path import offer
+from kvstore.model.names import InstanceName, ServiceName
+from kvstore.registry.authorization import may_read
+from kvstore.registry.cached_lookups import CachedLookups
+from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.errors import no_instance
+from kvstore.registry.explanations import ExplainContext, explain
+from kvstore.registry.lookups import LookupResult
+from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
+
+__all__ = ("HistoryHandlers", "ServiceHandlers", "host_port")
+
+
+class ServiceHandlers(HandlerGroup):
+    """Serves the current state of services."""
+
+    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+        super().__init__(context)
+        self._service_list = service_list
+        self._as_json = CachedLookups(self._registry, "http", _instances_json)
+        self._as_text = CachedLookups(self._registry, "http", _addresses_text)
+
+    async def services(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /services"""
+        namespace, after = req.text("namespace"), req.text("after")
+        if namespace:
+            await self._registry.require_known_namespace(namespace)
+        rows = await self._service_list.rows()
+        revision = self._service_list.revision
+        permissions = self._authenticator.permissions()
+        matches = rows
+        if namespace:
+            matches = [line for line in matches if line.name.namespace == namespace]
+        if permissions is not None:
+            matches = [line for line in matches if may_read(permissions, line.name)]
+        words = set(req.text("filter").lower().split())
+        if len(words) > limits.FILTER_WORDS_MAX:
+            reject(f"filter has {len(words)} words; the maximum is {limits.FILTER_WORDS_MAX}")
+        for word in words:
+            matches = [line for line in matches if word in line.words]
+        limit = req.number("limit")
+        page = list(islice((line for line in matches if line.cursor > after), limit + 1))
+        next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
+        self._offer_at(req, revision)
+        return _list_response(revision, len(matches), page[:limit], next_cursor)
+
+    async def service(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /services/{service}"""
+        name = req.service()
+        permit(self._authenticator, name)
+        result = await self._registry.instances(name, EVERYTHING)
+        line = await self._service_list.row(name)
+        permit(self._authenticator, name)
+        if line is None:
+            raise no_instance(InstanceName(*name, "")) from None
+        note = self._registry.catalog.guards.get(name)
+        state = ExplainContext(
+            self._registry.has_leader, None, None if note is None else note.fields, result.standby
+        )
+        self._offer_at(req, result.revision)
+        after = req.text("after")
+        entries = [each for each in result.entries if each.name.id > after]
+        limit = req.number("limit")
+        serialized = await json_list(entries[:limit], lambda entry: _explained(entry, state))
+        next_cursor = entries[limit - 1].name.id if len(entries) > limit > 0 else ""
+        return respond_json(
+            f'{{"revision":{result.revision},"summary":{line.text},'
+            f'"instances":{serialized},"next":{json_text(next_cursor)}}}'.encode()
+        )
+
+    async def instance(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /services/{service}/instances/{id}"""
+        name = req.instance()
+        permit(self._authenticator, name.of)
+        explanation = await self._registry.explain(name)
+        permit(self._authenticator, name.of)
+        entry = explanation.entry
+        is_instance = entry is not None and entry.instance is not None
+        return respond(
+            {
+                "revision": self._registry.catalog.revision,
+                "instance": {**representations.entry(entry), "routable": explanation.routable}
+                if entry is not None and is_instance
+                else None,
+                **representations.explanation(explanation),
+                "recent": [representations.history_event(each) for each in explanation.recent],
+            }
+        )
+
+    async def find(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /find/{service}"""
+        name = req.service()
+        permit(self._authenticator, name)
+        tags = tuple(sorted({tag for each in req.text("tags").split(",") if (tag := each.strip())}))
+        selection = Selection(tags=tags, version=req.text("version"), prefer_zone=req.text("zone"))
+        if req.text("as") == "text":
+            found = await self._as_text.get(name, selection)
+            permit(self._authenticator, name)
+            offer(req.request, found.is_current)
+            return web.Response(body=found.data, headers=TEXT_HEADERS)
+        found = await self._as_json.get(name, selection)
+        permit(self._authenticator, name)
+        catalog, revision, is_current = self._registry.catalog, found.revision, found.is_current
+        offer(req.request, lambda: catalog.revision == revision and is_current())
+        return respond_json(b'{"revision":%d,"instances":%b}' % (revision, found.data))
+
+    def _offer_at(self, req: ApiRequest, revision: int) -> None:
+        """Lets the fast path repeat a response until the store changes or the leader is lost."""
+        registry, catalog = self._registry, self._registry.catalog
+        if registry.has_leader:
+            offer(req.request, lambda: catalog.revision == revision and registry.has_leader)
+
+
+async def _instances_json(result: LookupResult) -> bytes:
+    return (await json_list(result.entries, representations.entry)).encode()
+
+
+async def _addresses_text(result: LookupResult) -> bytes:
+    instances = [entry.valid_instance for entry in result.entries]
+    return "".join(f"{host_port(each.address, each.port)}\n" for each in instances).encode()
+
+
+def host_port(address: str, port: int) -> str:
+    """Formats an address as `10.0.0.1:8080` or `[::1]:8080`, or returns it unchanged if there is no
+    port."""
+    host = f"[{address}]" if ":" in address else address
+    return f"{host}:{port}" if port else address
+
+
+def _explained(entry: CatalogEntry, state: ExplainContext) -> dict[str, Any]:
+    explanation = explain(entry.name, entry, (), state, HEALTHY)
+    return {
+        **representations.entry(entry),
+        "routable": explanation.routable,
+        "why": representations.explanation(explanation),
+    }
+
+
+def _list_response(
+    revision: int, total: int, rows: Sequence[ServiceRow], next_cursor: str
+) -> web.Response:
+    """Returns the service list response, assembled from already serialized rows."""
+    serialized = ",".join([line.text for line in rows])
+    return respond_json(
+        f'{{"revision":{revision},"total":{total},"services":[{serialized}],'
+        f'"next":{json_text(next_cursor)}}}'.encode()
+    )
+
+
+# ---- history -------------------------------------------------------------------------------------
+
+
+class HistoryHandlers(HandlerGroup):
+    """Serves the service history retained by this member."""
+
+    async def history(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /services/{service}/history"""
+        service = req.service()
+        permit(self._authenticator, service)
+        if req.text("at"):
+            if req.text("since") or req.text("until"):
+                reject("at cannot be combined with since or until")
+            return await self._instances_at(service, self._time(req, "at"))
+        since = until = 0
+        if req.text("since"):
+            since = await self._registry.history.revision_at(self._time(req, "since"))
+        if req.text("until"):
+            until = await self._registry.history.revision_at(self._time(req, "until"))
+            if not until:
+                body = {"revision": self._node.revision, "events": [], "more": False}
+                return respond({**body, "kept_since": await self._oldest_time()})
+        limit = req.number("limit")
+        events = await self._registry.history.since(
+            service,
+            revision=since + 1 if since else 0,
+            until=until + 1 if until else None,
+            limit=limit + 1,
+            newest_first=True,
+        )
+        permit(self._authenticator, service)
+        serialized = await json_list(reversed(events[:limit]), representations.history_event)
+        return respond_json(
+            f'{{"revision":{self._node.revision},"events":{serialized},'
+            f'"more":{json_text(len(events) > limit)},'
+            f'"kept_since":{json_text(await self._oldest_time())}}}'.encode()
+        )
+
+    async def _oldest_time(self) -> str:
+        """Returns the time of the oldest history that this member retains."""
+        oldest = await self._registry.history.oldest()
+        return "" if oldest is None else representations.timestamp(oldest[1])
+
+    async def _instances_at(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
+        """Returns a service's instances as they were at the given time."""
+        past = await self._registry.history.at(service, time_ms=time_ms)
+        permit(self._authenticator, service)
+        instances = [each.instance for each in past.instances if each.instance is not None]
+        unknown = [each.name.id for each in past.instances if each.instance is None]
+        serialized = await json_list(instances, representations.instance)
+        return respond_json(
+            f'{{"revision":{past.revision},"time":{json_text(representations.timestamp(past.time_ms))},'
+            f'"instances":{serialized},"unknown":{json_text(unknown)}}}'.encode()
+        )
+
+    def _time(self, req: ApiRequest, name: str) -> int:
+        text = req.text(name).strip()
+        try:
+            # An unescaped plus in a UTC offset is decoded as a space.
+            normalized = text.replace(" ", "+") if "T" in text.upper() else text
+            return parse_timestamp(normalized, self._node.wall_ms())
+        except (BadValueError, OverflowError) as error:
+            reject(f"{name}: {error}")

@@ -1,0 +1,87 @@
+"""Describes ZooKeeper requests for the audit log: paths, but never data or credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore.base.audit_events import FAILED, OK, UNKNOWN, Actor, Fields
+from kvstore.extensions.audit.log import AuditLog
+from kvstore.extensions.audit.settings import CHANGE, DENIED
+from kvstore.extensions.zookeeper.audited_paths import acl_entries, without_secrets
+from kvstore.extensions.zookeeper.messages import Multi, Request, Write
+from kvstore.store.statemachine.znodes.types import (
+    Check,
+    Code,
+    Create,
+    CreateMode,
+    Operation,
+    SetAcl,
+)
+
+__all__ = ("API", "record")
+
+API: Final = "zookeeper"
+_MODES: Final = {each.value: each.name.lower() for each in CreateMode}
+_RESULTS: Final[dict[int, str]] = {
+    Code.OK: OK,
+    Code.NO_AUTH: DENIED,
+    Code.CONNECTION_LOSS: UNKNOWN,
+    Code.OPERATION_TIMEOUT: UNKNOWN,
+}
+
+
+def record(
+    log: AuditLog,
+    actor: Actor,
+    prefix: bytes,
+    request: Request,
+    code: int,
+    zxid: int,
+    paths: Sequence[str],
+    session_id: int = 0,
+) -> None:
+    """Records a write, or a request of any kind that was denied."""
+    # The key lets --audit-log-include-prefixes and --audit-log-exclude-prefixes select the tree.
+    fields: Fields = {"key": prefix, "prefix": True}
+    subject: Request | Operation = request
+    if isinstance(request, Multi):
+        fields["nodes"] = [
+            {"operation": _name(each), "path": _path(each, paths, index), **_details(each, code)}
+            for index, each in enumerate(request.operations)
+            if not isinstance(each, Check)
+        ]
+    elif isinstance(request, Write):
+        subject = request.operation
+        fields["path"] = _path(subject, paths, 0)
+        fields |= _details(subject, code)
+    elif (path := getattr(request, "path", None)) is not None:
+        fields["path"] = without_secrets(path)
+    if session_id:
+        fields["session"] = f"{session_id:#x}"
+    if code:
+        fields["error"] = Code(code).name
+    else:
+        fields["revision"] = zxid
+    log.record(CHANGE, actor, _name(subject), _RESULTS.get(code, FAILED), fields)
+
+
+def _details(operation: Operation, code: int) -> Fields:
+    """Returns the node type and the ACL, unless the request was rejected and may be invalid."""
+    fields: Fields = {}
+    if _RESULTS.get(code) in (OK, UNKNOWN):
+        if isinstance(operation, Create):
+            fields["mode"] = _MODES.get(operation.flags, "invalid")
+        if isinstance(operation, Create | SetAcl):
+            fields["acl"] = acl_entries(operation.acl)
+    return fields
+
+
+def _name(subject: object) -> str:
+    name = type(subject).__name__
+    return name[0].lower() + name[1:]
+
+
+def _path(operation: Operation, paths: Sequence[str], index: int) -> str:
+    """Prefers the path of the result, which includes a sequence number."""
+    return without_secrets((paths[index] if index < len(paths) else "") or operation.path)

@@ -1,0 +1,109 @@
+"""The ZooKeeper front end as a component of the server."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import re
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Final
+
+from kvstore.base.async_import import load
+from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
+from kvstore.server.binding import tls_wrapper
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.registry_flags import ZOOKEEPER_FLAGS
+from kvstore.server.settings import Settings, reject_if
+
+__all__ = ("configure_zookeeper",)
+
+_FLAG: Final = "listen-zookeeper"
+_PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")
+_TIMEOUT_MAX_S: Final = 24 * 3600
+
+
+def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | None:
+    """Validates the ZooKeeper flags. Raises UsageError."""
+    origin = settings.origin
+    if not settings.list(_FLAG):
+        notes += (
+            f"{origin(flag.name)} has no effect without --{_FLAG}"
+            for flag in ZOOKEEPER_FLAGS
+            if settings.values[flag.name] != flag.default_value
+        )
+        return None
+    prefix = settings.text("zookeeper-prefix")
+    reject_if(
+        not prefix.endswith("/"),
+        f"{origin('zookeeper-prefix')} is {prefix!r:.100}, but must end with a slash",
+    )
+    for other in ("/kvstore/", settings.text("consul-kv-prefix")):
+        reject_if(
+            prefix.startswith(other) or other.startswith(prefix),
+            f"{origin('zookeeper-prefix')} is {prefix!r:.100}, which overlaps {other!r:.100}; "
+            "choose a prefix that neither kvstore nor the Consul API uses, such as /zookeeper/",
+        )
+    path = settings.text("zookeeper-services-path")
+    reject_if(
+        path and not _PATH.fullmatch(path),
+        f"{origin('zookeeper-services-path')} is {path!r:.100}, but must be empty or the path of "
+        "a node below the root, such as /services",
+    )
+    reject_if(
+        path == "/dubbo" or f"{path}/".startswith("/zookeeper/"),
+        f"{origin('zookeeper-services-path')} is {path!r:.100}, which is reserved for Dubbo's "
+        "interfaces or ZooKeeper itself; choose another path, such as /services",
+    )
+    shortest, longest = (f"zookeeper-{end}-session-timeout" for end in ("min", "max"))
+    min_s, max_s = settings.seconds(shortest), settings.seconds(longest)
+    reject_if(
+        not 1 <= min_s <= max_s <= _TIMEOUT_MAX_S,
+        f"{origin(shortest)} is {min_s:g}s and {origin(longest)} is {max_s:g}s, but both must be "
+        "from 1s to 24h, and the minimum must not exceed the maximum",
+    )
+    if not re.search("[1-9]", settings.text("auto-compaction-retention")):
+        notes.append(
+            f"{origin(_FLAG)} is set without automatic compaction, and ZooKeeper's clients never "
+            "compact, so old revisions will fill the store; set --auto-compaction-retention=1h"
+        )
+    user = settings.text("zookeeper-user")
+    # A restarted member imports this to apply its log while a thread loads the listener. Two
+    # threads that import one package deadlock and fail, so load it before the member starts.
+    importlib.import_module("kvstore.store.statemachine.znodes.commands")
+    return partial(
+        _serving,
+        ZooKeeperSettings(os.fsencode(prefix), path, user, int(min_s * 1000), int(max_s * 1000)),
+    )
+
+
+@contextlib.asynccontextmanager
+async def _serving(settings: ZooKeeperSettings, context: ComponentContext) -> AsyncIterator[None]:
+    await load("kvstore.extensions.zookeeper.listener")
+    from kvstore.extensions.zookeeper.importing import import_nodes
+    from kvstore.extensions.zookeeper.listener import ZooKeeperListener
+    from kvstore.extensions.zookeeper.server import ZooKeeperServer
+
+    node = context.node
+    async with contextlib.AsyncExitStack() as stack:
+        server = ZooKeeperServer(
+            node, settings.prefix, settings.min_timeout_ms, settings.max_timeout_ms
+        )
+        server.start()
+        stack.push_async_callback(server.stop)
+        if settings.services_path:
+            await load("kvstore.extensions.zookeeper.bridge")
+            from kvstore.extensions.zookeeper.bridge import Bridge
+
+            bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
+            server.write_policy = bridge.ownership
+            await stack.enter_async_context(bridge.running())
+        context.api.zookeeper.importer = partial(import_nodes, server.tree)
+        listener = ZooKeeperListener(node, context.api, server, settings)
+        stack.push_async_callback(listener.stop)
+        context.metrics.registry.register(listener.metrics)
+        tls = context.tls_acceptor("zookeeper")
+        for bound, url in context.sockets[_FLAG]:
+            listener.listen(bound, tls_wrapper(url, tls))
+        yield

@@ -1,0 +1,1 @@
+"""Reads a ZooKeeper ensemble, for `import-zookeeper` and `service import`."""

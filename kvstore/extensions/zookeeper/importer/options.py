@@ -1,0 +1,111 @@
+"""The options with which commands reach a ZooKeeper ensemble."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
+from kvstore.cli.passwords import split_user
+
+if TYPE_CHECKING:
+    from kvstore.extensions.zookeeper.importer.client import (
+        Ensemble,
+        ZooKeeperClient,
+        ZooKeeperCredentials,
+    )
+
+__all__ = ("credential_options", "parse_source", "zookeeper_client")
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_FILE_OPTIONS = {
+    "--source-digests": "ZooKeeper digest credentials, one NAME:PASSWORD per line.",
+    "--source-cert": "Client certificate (PEM) for ZooKeeper. Turns on TLS.",
+    "--source-key": "Private key (PEM) for --source-cert.",
+}
+
+
+def credential_options(command: F) -> F:
+    """Adds the options that only a ZooKeeper source has."""
+    for name, text in reversed(_FILE_OPTIONS.items()):
+        command = click.option(name, default="", metavar="FILE", help=text)(command)
+    return command
+
+
+def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKeeperCredentials]:
+    """Validates the connection string and the --source-* options."""
+    from kvstore.extensions.zookeeper.importer.client import ZooKeeperCredentials, parse_ensemble
+
+    try:
+        ensemble = parse_ensemble(text)
+    except ValueError as error:
+        raise bad_args(f"invalid ZooKeeper connection string: {error}") from None
+    digests = _read_digests(options["source_digests"]) if options["source_digests"] else []
+    if options["source_user"]:
+        user, password = split_user(options["source_user"], None)
+        if not user:
+            raise bad_args("--source-user needs a name and a password: NAME:PASSWORD")
+        digests.append(f"{user}:{password}")
+    files = [options[f"source_{name}"] for name in ("cacert", "cert", "key")]
+    _check_tls(*files)
+    return ensemble, ZooKeeperCredentials(tuple(digests), *files)
+
+
+def _read_digests(file: str) -> list[str]:
+    try:
+        lines = Path(file).read_text("utf-8-sig").split("\n")
+    except (OSError, UnicodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "not UTF-8 text"
+        raise bad_args(f"cannot read --source-digests {file}: {reason}") from None
+    for number, line in enumerate(lines, 1):
+        if line.strip() and ":" not in line:
+            raise bad_args(f"--source-digests {file}, line {number}: expected NAME:PASSWORD")
+    return [line for line in lines if line.strip()]
+
+
+def _check_tls(cacert: str, cert: str, key: str) -> None:
+    import ssl
+
+    from kvstore.base.tls_contexts import new_context
+
+    if key and not cert:
+        raise bad_args("--source-key requires --source-cert")
+    context = new_context(ssl.PROTOCOL_TLS_CLIENT)
+    option = f"--source-cacert {cacert}"
+    try:
+        if cacert:
+            context.load_verify_locations(cacert)
+        option = f"--source-cert {cert} and its key"
+        if cert:
+            context.load_cert_chain(cert, key or None, password="")
+    except OSError as error:
+        raise bad_args(f"cannot load {option}: {error.strerror}") from None
+
+
+@asynccontextmanager
+async def zookeeper_client(
+    ensemble: Ensemble, credentials: ZooKeeperCredentials
+) -> AsyncIterator[ZooKeeperClient]:
+    """Provides a client, closes it afterwards, and converts its errors to CliError."""
+    from kvstore.agent.importer.source import SourceError
+    from kvstore.extensions.zookeeper.importer.client import ZooKeeperClient
+
+    try:
+        client = ZooKeeperClient(ensemble, credentials)
+    except ImportError:
+        raise CliError(
+            "cannot read from ZooKeeper: kazoo is not installed; "
+            "run: pip install 'kvstore[zookeeper]'",
+            BAD_FEATURE,
+        ) from None
+    try:
+        yield client
+    except SourceError as error:
+        raise CliError(str(error), BAD_CONNECTION) from None
+    finally:
+        await client.close()

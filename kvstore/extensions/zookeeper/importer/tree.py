@@ -1,0 +1,225 @@
+"""Copies a ZooKeeper tree into the store, with its ACLs, versions and sequence counters.
+
+The tree is read depth first and written in batches, so memory use does not depend on the total size
+of the data. The member compares each node with what it has, which makes a copy safe to repeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import SourceError
+from kvstore.client.aio import AsyncClient
+from kvstore.client.call import Effect, Unary, as_is
+from kvstore.extensions.zookeeper.importer.client import (
+    AccessDeniedError,
+    NodeMissingError,
+    ZooKeeperClient,
+    child_path,
+)
+from kvstore.pb import zookeeper_pb2 as pb
+
+__all__ = ("INCOMPLETE", "TreeCopier", "TreeOptions")
+
+INCOMPLETE: Final = ("differs", "denied", "rejected")
+"""The outcomes that leave a persistent node of the source without an equal copy."""
+
+_SYSTEM: Final = "/zookeeper"
+"""Describes the ensemble itself: its configuration and quotas."""
+
+
+class TreeOptions(NamedTuple):
+    """What to copy, and how. In the path patterns, `*` matches within one segment."""
+
+    overwrite: bool = False
+    dry_run: bool = False
+    exclude: Sequence[str] = ()
+    containers: Sequence[str] = ()
+    """ZooKeeper presents containers and TTL nodes as persistent, so the user names them."""
+    ttls_ms: Sequence[tuple[str, int]] = ()
+
+
+class _SourceNode(NamedTuple):
+    message: pb.Node
+    children: list[str] | None
+    """None if the children are outside the copy."""
+
+
+class TreeCopier:
+    """Copies the subtree at the ensemble's chroot to the same path."""
+
+    def __init__(
+        self,
+        source: ZooKeeperClient,
+        client: AsyncClient,
+        options: TreeOptions,
+        report: Callable[[str, str, str], None],
+    ) -> None:
+        """`report` receives the outcome, the path and a reason for each node."""
+        self._source = source
+        self._client = client
+        self._options = options
+        self._report = report
+        self._batch: list[_SourceNode] = []
+        self._batch_bytes = 0
+        self._rejected: set[str] = set()
+        self._expiring: dict[str, tuple[str, str]] = {}
+        """The outcome and reason of each container and TTL node that was copied as persistent."""
+        self.unused_patterns = {
+            *options.exclude,
+            *options.containers,
+            *(pattern for pattern, _ in options.ttls_ms),
+        }
+        """The patterns that have matched no node."""
+
+    async def run(self) -> None:
+        """Copies the tree. Raises SourceError or EtcdError."""
+        await self._send([])  # fails early if the member cannot import
+        await self._source.connect()
+        root = self._source.ensemble.chroot or "/"
+        if not await self._exists(root):
+            raise SourceError(f"{root} does not exist in ZooKeeper; check the chroot")
+        for ancestor in _ancestors(root):
+            if (node := await self._read(ancestor)) is None:
+                return
+            await self._add(node._replace(children=None))
+        pending = [root]
+        while pending:
+            paths = pending[: -limits.ZOOKEEPER_PIPELINE - 1 : -1]
+            del pending[-len(paths) :]
+            for node in filter(None, await asyncio.gather(*map(self._read, paths))):
+                await self._add(node)
+                pending += [child_path(node.message.path, n) for n in reversed(node.children or ())]
+        await self._flush()
+        await self._set_node_types()
+
+    async def _exists(self, path: str) -> bool:
+        try:
+            return await self._source.stat(path) is not None
+        except AccessDeniedError:
+            return True
+
+    async def _read(self, path: str) -> _SourceNode | None:
+        """Returns a node to copy. Otherwise reports why it is left out, with its descendants."""
+        if path == _SYSTEM or not self._rejected.isdisjoint(_ancestors(path)):
+            return None
+        if self._matches(path, self._options.exclude):
+            self._report("excluded", path, "")
+            return None
+        try:
+            (data, stat), acl = await asyncio.gather(
+                self._source.data(path), self._source.acl(path)
+            )
+            children, latest = await self._source.children(path) if stat.numChildren else ([], stat)
+        except NodeMissingError:
+            return None  # deleted since its parent was listed
+        except AccessDeniedError:
+            self._report("denied", path, "no READ permission; its subtree is not copied")
+            return None
+        if stat.ephemeralOwner:
+            self._report("skipped", path, "ephemeral; its owner creates it again")
+            return None
+        if any(scheme == "digest" and id_.endswith(":x") for _, scheme, id_ in acl):
+            reason = "no ADMIN permission, so its ACL is masked; its subtree is not copied"
+            self._report("denied", path, reason)
+            return None
+        message = pb.Node(
+            path=path,
+            data=data,
+            acl=[pb.Acl(perms=perms, scheme=scheme, id=id_) for perms, scheme, id_ in acl],
+            ctime_ms=stat.ctime,
+            mtime_ms=stat.mtime,
+            version=stat.version,
+            aversion=stat.aversion,
+            # ZooKeeper counts created children, and reports 2 * count - numChildren in 32 bits.
+            sequence=(latest.cversion + latest.numChildren) % 2**32 // 2,
+        )
+        return _SourceNode(message, children)
+
+    def _matches(self, path: str, patterns: Sequence[str]) -> bool:
+        matching = [
+            pattern
+            for pattern in patterns
+            if path != "/" and pattern.count("/") == path.count("/") and fnmatchcase(path, pattern)
+        ]
+        self.unused_patterns.difference_update(matching)
+        return bool(matching)
+
+    def _ttl_ms(self, path: str) -> int:
+        ttls = [ms for pattern, ms in self._options.ttls_ms if self._matches(path, [pattern])]
+        return ttls[0] if ttls else 0
+
+    async def _add(self, node: _SourceNode) -> None:
+        size = node.message.ByteSize()
+        if (
+            len(self._batch) == limits.TREE_BATCH_NODES
+            or self._batch_bytes + size > limits.TREE_BATCH_BYTES
+        ):
+            await self._flush()
+        if not self._rejected.isdisjoint(_ancestors(node.message.path)):
+            return
+        if size > limits.TREE_NODE_BYTES:
+            self._record(node, _too_large(size))
+            return
+        self._batch.append(node)
+        self._batch_bytes += size
+
+    async def _flush(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        if batch:
+            results = await self._send([node.message for node in batch])
+            for node, result in zip(batch, results, strict=True):
+                self._record(node, result)
+
+    async def _send(self, nodes: list[pb.Node]) -> Sequence[pb.NodeResult]:
+        overwrite, dry_run = self._options.overwrite, self._options.dry_run
+        request = pb.ImportNodesRequest(nodes=nodes, overwrite=overwrite, dry_run=dry_run)
+        response = await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
+        return list(response.results)
+
+    def _record(self, node: _SourceNode, result: pb.NodeResult) -> None:
+        path = node.message.path
+        if not self._rejected.isdisjoint(_ancestors(path)):
+            return
+        outcome, reason = pb.NodeResult.Outcome.Name(result.outcome).lower(), result.reason
+        if outcome == "rejected":
+            self._rejected.add(path)
+            reason += "; its subtree is not copied"
+        elif node.children is not None:
+            for name in sorted({*result.children}.difference(node.children)):
+                extra = child_path(path, name)
+                if extra != _SYSTEM and not self._matches(extra, self._options.exclude):
+                    self._report("extra", extra, "not in ZooKeeper; kept")
+        if node.message.container or node.message.ttl_ms:
+            first_outcome, first_reason = self._expiring.pop(path)
+            if first_outcome != "unchanged" and outcome not in INCOMPLETE:
+                outcome, reason = first_outcome, first_reason
+        else:
+            expires = self._matches(path, self._options.containers) | bool(self._ttl_ms(path))
+            if expires and outcome not in INCOMPLETE:
+                self._expiring[path] = outcome, reason
+                return
+        self._report(outcome, path, reason)
+
+    async def _set_node_types(self) -> None:
+        """Marks containers and TTL nodes last, or they could expire before their children exist."""
+        for path in list(self._expiring):
+            if node := await self._read(path):
+                node.message.container = self._matches(path, self._options.containers)
+                node.message.ttl_ms = 0 if node.message.container else self._ttl_ms(path)
+                await self._add(node._replace(children=None))
+        await self._flush()
+
+
+def _too_large(size: int) -> pb.NodeResult:
+    reason = f"{size} bytes exceed the limit of {limits.TREE_NODE_BYTES}"
+    return pb.NodeResult(outcome=pb.NodeResult.REJECTED, reason=reason)
+
+
+def _ancestors(path: str) -> list[str]:
+    """Returns the ancestors from the top down, without the root."""
+    return [path[:index] for index, letter in enumerate(path) if letter == "/" and index]

@@ -1,0 +1,153 @@
+"""Writes the nodes that `kvstore import-zookeeper` sends over gRPC.
+
+ZooKeeper's own protocol cannot set a node's versions, times or sequence counter.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvstore import errors
+from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.model.names import ValidationError
+from kvstore.pb import zookeeper_pb2 as pb
+from kvstore.store.statemachine import Job
+from kvstore.store.statemachine.features import ZOOKEEPER
+from kvstore.store.statemachine.znodes import (
+    OPEN_ACL,
+    Acl,
+    Code,
+    CreateMode,
+    Import,
+    TreeView,
+    ZnodeError,
+)
+from kvstore.store.statemachine.znodes.acls import resolved
+from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
+
+__all__ = ("import_nodes",)
+
+_NODES_MAX: Final = 128
+_DATA_BYTES_MAX: Final = 0xFFFFF
+"""ZooKeeper's default `jute.maxbuffer`. Clients could not read a larger node."""
+_ATTEMPTS: Final = 3
+_CONFLICTS: Final = (Code.BAD_VERSION, Code.NO_NODE, Code.NODE_EXISTS)
+_Result: Final = pb.NodeResult
+
+
+class _Plan(NamedTuple):
+    results: list[pb.NodeResult]
+    operations: list[Import]
+
+
+async def import_nodes(tree: Tree, request: pb.ImportNodesRequest) -> pb.ImportNodesResponse:
+    """Compares the nodes with the tree, and writes the differences unless it has changed."""
+    count = len(request.nodes)
+    if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
+        raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
+    if not tree.enabled:
+        await tree.node.background_tasks.features.demand(ZOOKEEPER)
+    for _ in range(_ATTEMPTS):
+        plan = await tree.scan(partial(_plan, request), linearizable=True)
+        code: int = Code.OK
+        if plan.operations and not request.dry_run:
+            code = (await tree.write(plan.operations)).code
+        if code == Code.OK:
+            return pb.ImportNodesResponse(results=plan.results)
+        if code == Code.QUOTA_EXCEEDED:
+            raise errors.NO_SPACE
+        if code not in _CONFLICTS:
+            raise ValidationError(f"cannot import nodes: {Code(code).name}")
+    raise EtcdError(
+        errors.Code.ABORTED,
+        "kvstore: cannot import nodes that keep changing; stop their writers and retry",
+    )
+
+
+def _plan(request: pb.ImportNodesRequest, tree: TreeView) -> Job[_Plan]:
+    plan = _Plan([], [])
+    accepted: dict[str, bool] = {}
+    for node in request.nodes:
+        new = _operation(node)
+        problem = _problem(new) or _conflict(node.path, tree, accepted, request.dry_run)
+        accepted[node.path] = not problem
+        operation: Import | None = None
+        if problem:
+            result = _Result(outcome=_Result.REJECTED, reason=problem)
+        elif (old := tree.export(node.path)) is None:
+            result, operation = _Result(outcome=_Result.COPIED), new
+        else:
+            result, operation = _merge(old, new, request.overwrite)
+            result.children.extend((yield from tree.children(node.path)))
+        plan.results.append(result)
+        if operation is not None:
+            plan.operations.append(operation._replace(read_revision=tree.revision))
+    return plan
+
+
+def _operation(node: pb.Node) -> Import:
+    mode = CreateMode.TTL if node.ttl_ms else CreateMode.PERSISTENT
+    return Import(
+        node.path,
+        node.data if node.HasField("data") else None,
+        tuple(Acl(each.perms, each.scheme, each.id) for each in node.acl),
+        node.ctime_ms,
+        node.mtime_ms,
+        node.version,
+        node.aversion,
+        node.sequence,
+        int(CreateMode.CONTAINER if node.container else mode),
+        node.ttl_ms or -1,
+    )
+
+
+def _problem(node: Import) -> str:
+    """Returns why a node cannot be stored, or ""."""
+    if not is_valid(node.path) or f"{node.path}/".startswith("/zookeeper/"):
+        return "the path is invalid or reserved"
+    if (size := len(node.data or b"")) > _DATA_BYTES_MAX:
+        return f"its {size} bytes exceed the limit of {_DATA_BYTES_MAX}"
+    try:
+        resolved(node.acl, ())
+    except ZnodeError:
+        schemes = {entry.scheme for entry in node.acl} - {"world", "digest", "ip"}
+        if schemes:
+            return f"the ACL scheme {min(schemes)!r:.40} is not supported; use world, digest or ip"
+        return "the ACL is invalid"
+    return ""
+
+
+def _conflict(path: str, tree: TreeView, accepted: dict[str, bool], dry_run: bool) -> str:
+    """Returns why the tree has no place for a node, or ""."""
+    if (existing := tree.get(path)) is not None:
+        return "an ephemeral node has this path" if existing.stat.ephemeral_owner else ""
+    parent = parent_of(path)
+    if parent in accepted:
+        has_parent = accepted[parent]
+    else:
+        has_parent = tree.export(parent) is not None or (dry_run and tree.get(parent) is None)
+    return "" if has_parent else "its parent is missing or ephemeral"
+
+
+def _merge(old: Import, new: Import, overwrite: bool) -> tuple[pb.NodeResult, Import | None]:
+    """Returns the result for a node that exists, and the operation that it needs, if any."""
+    new = new._replace(sequence=max(old.sequence, new.sequence))
+    if new.flags == CreateMode.PERSISTENT:
+        # The source cannot tell a persistent node from a container or a TTL node.
+        new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
+    if (old.data, old.acl) == (new.data, new.acl):
+        if new.version < old.version or new.aversion < old.aversion:
+            # Lower versions would let a stale conditional write succeed.
+            new = old._replace(sequence=new.sequence, flags=new.flags, ttl_ms=new.ttl_ms)
+        if new == old:
+            return _Result(outcome=_Result.UNCHANGED), None
+        return _Result(outcome=_Result.UPDATED), new
+    if old.path == "/" and not (old.data or old.version or old.aversion) and old.acl == OPEN_ACL:
+        return _Result(outcome=_Result.COPIED), new
+    parts = (("data", old.data != new.data), ("ACL", old.acl != new.acl))
+    reason = "different " + " and ".join(name for name, differs in parts if differs)
+    if overwrite:
+        return _Result(outcome=_Result.REPLACED, reason=reason), new
+    return _Result(outcome=_Result.DIFFERS, reason=reason), None

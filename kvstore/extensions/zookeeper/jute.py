@@ -1,0 +1,345 @@
+"""Decodes requests and encodes responses in jute, ZooKeeper's serialization format. Does no I/O.
+
+A frame is a 32-bit length and a body. The decoders take a body, and the encoders return whole
+frames. Integers are big-endian, and a length of -1 means null. As in ZooKeeper, bytes after the
+last field are ignored.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from kvstore.extensions.zookeeper.messages import (
+    AddAuth,
+    AddWatch,
+    CheckWatches,
+    CloseSession,
+    ConnectRequest,
+    Exists,
+    GetAcl,
+    GetAllChildrenNumber,
+    GetChildren,
+    GetData,
+    GetEphemerals,
+    Multi,
+    MultiRead,
+    OpCode,
+    Ping,
+    Request,
+    SetWatches,
+    Sync,
+    Unsupported,
+    WhoAmI,
+    Write,
+)
+from kvstore.store.statemachine.znodes.types import (
+    Acl,
+    Check,
+    Create,
+    Delete,
+    Identity,
+    Operation,
+    OpResult,
+    SetAcl,
+    SetData,
+    Stat,
+)
+
+__all__ = (
+    "JuteError",
+    "acl_body",
+    "children_body",
+    "connect_response",
+    "data_body",
+    "decode_connect",
+    "decode_request",
+    "event",
+    "identities_body",
+    "int_body",
+    "multi_body",
+    "multi_read_body",
+    "response",
+    "stat_body",
+    "string_body",
+    "write_body",
+)
+
+_INT: Final = struct.Struct(">i")
+_LONG: Final = struct.Struct(">q")
+_REQUEST_HEADER: Final = struct.Struct(">ii")
+_RESPONSE_HEADER: Final = struct.Struct(">iiqi")
+"""The frame's length, the xid, the zxid and the error code."""
+_MULTI_HEADER: Final = struct.Struct(">i?i")
+_CONNECT_REQUEST: Final = struct.Struct(">iqiq")
+_STAT: Final = struct.Struct(">qqqqiiiqiiq")
+_NULL: Final = _INT.pack(-1)
+_MULTI_END: Final = _MULTI_HEADER.pack(-1, True, -1)
+_EVENT_XID: Final = -1
+_SYNC_CONNECTED: Final = 3
+_CREATES_WITH_STAT: Final = frozenset((OpCode.CREATE2, OpCode.CREATE_CONTAINER, OpCode.CREATE_TTL))
+_SETS: Final = frozenset((OpCode.SET_DATA, OpCode.SET_ACL))
+_CREATE: Final = int(OpCode.CREATE)
+
+
+class JuteError(Exception):
+    """A frame is malformed."""
+
+
+class _Reader:
+    """Reads the fields of one frame. Raises struct.error or JuteError at its end."""
+
+    __slots__ = ("at", "frame")
+
+    def __init__(self, frame: bytes, at: int) -> None:
+        self.frame = frame
+        self.at = at
+
+    def integer(self) -> int:
+        value: int = _INT.unpack_from(self.frame, self.at)[0]
+        self.at += 4
+        return value
+
+    def long(self) -> int:
+        value: int = _LONG.unpack_from(self.frame, self.at)[0]
+        self.at += 8
+        return value
+
+    def boolean(self) -> bool:
+        if self.at >= len(self.frame):
+            raise JuteError("frame ends before its last field")
+        self.at += 1
+        return self.frame[self.at - 1] != 0
+
+    def buffer(self) -> bytes | None:
+        length: int = _INT.unpack_from(self.frame, self.at)[0]
+        start = self.at + 4
+        if length == -1:
+            self.at = start
+            return None
+        self.at = end = start + length
+        if length < 0 or end > len(self.frame):
+            raise JuteError(f"field length {length} does not fit the frame")
+        return self.frame[start:end]
+
+    def string(self) -> str:
+        """Reads null as "". As in Java, invalid UTF-8 becomes U+FFFD, which no path may contain."""
+        return (self.buffer() or b"").decode("utf-8", "replace")
+
+    def strings(self) -> tuple[str, ...]:
+        return tuple([self.string() for _ in range(self.integer())])
+
+    def acl(self) -> tuple[Acl, ...]:
+        count = self.integer()
+        return tuple([Acl(self.integer(), self.string(), self.string()) for _ in range(count)])
+
+
+# ---- requests ----------------------------------------------------------------------------
+
+
+def _create(r: _Reader) -> Create:
+    return Create(r.string(), r.buffer(), r.acl(), r.integer())
+
+
+_OPERATIONS: Final[dict[int, Callable[[_Reader], Operation]]] = {
+    OpCode.CREATE: _create,
+    OpCode.CREATE2: _create,
+    OpCode.CREATE_CONTAINER: _create,
+    OpCode.CREATE_TTL: lambda r: Create(r.string(), r.buffer(), r.acl(), r.integer(), r.long()),
+    OpCode.DELETE: lambda r: Delete(r.string(), r.integer()),
+    OpCode.SET_DATA: lambda r: SetData(r.string(), r.buffer(), r.integer()),
+    OpCode.CHECK: lambda r: Check(r.string(), r.integer()),
+}
+"""The operations that a multi can contain."""
+
+
+def _next_opcode(r: _Reader) -> int | None:
+    """Reads the header of the next operation in a multi. Returns None after the last one."""
+    opcode, done, _ = _MULTI_HEADER.unpack_from(r.frame, r.at)
+    r.at += _MULTI_HEADER.size
+    return None if done else int(opcode)
+
+
+def _multi(r: _Reader) -> Multi:
+    opcodes, operations = [], []
+    while (opcode := _next_opcode(r)) is not None:
+        if opcode not in _OPERATIONS:
+            raise JuteError(f"a multi cannot contain a request of type {opcode}")
+        opcodes.append(opcode)
+        operations.append(_OPERATIONS[opcode](r))
+    return Multi(tuple(opcodes), tuple(operations))
+
+
+def _multi_read(r: _Reader) -> MultiRead:
+    reads: list[GetData | GetChildren] = []
+    while (opcode := _next_opcode(r)) is not None:
+        if opcode not in (OpCode.GET_DATA, OpCode.GET_CHILDREN):
+            raise JuteError(f"a read-only multi cannot contain a request of type {opcode}")
+        kind = GetData if opcode == OpCode.GET_DATA else GetChildren
+        reads.append(kind(r.string(), r.boolean()))
+    return MultiRead(tuple(reads))
+
+
+def _add_auth(r: _Reader) -> AddAuth:
+    r.integer()  # an unused type
+    return AddAuth(r.string(), r.buffer() or b"")
+
+
+def _write(opcode: int) -> Callable[[_Reader], Write]:
+    decode = _OPERATIONS[opcode]
+    return lambda r: Write(opcode, decode(r))
+
+
+_REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
+    **{opcode: _write(opcode) for opcode in _OPERATIONS if opcode != OpCode.CHECK},
+    OpCode.SET_ACL: lambda r: Write(OpCode.SET_ACL, SetAcl(r.string(), r.acl(), r.integer())),
+    OpCode.MULTI: _multi,
+    OpCode.MULTI_READ: _multi_read,
+    OpCode.EXISTS: lambda r: Exists(r.string(), r.boolean()),
+    OpCode.GET_DATA: lambda r: GetData(r.string(), r.boolean()),
+    OpCode.GET_CHILDREN: lambda r: GetChildren(r.string(), r.boolean(), False),
+    OpCode.GET_CHILDREN2: lambda r: GetChildren(r.string(), r.boolean(), True),
+    OpCode.GET_ACL: lambda r: GetAcl(r.string()),
+    OpCode.GET_ALL_CHILDREN_NUMBER: lambda r: GetAllChildrenNumber(r.string()),
+    OpCode.GET_EPHEMERALS: lambda r: GetEphemerals(r.string()),
+    OpCode.SYNC: lambda r: Sync(r.string()),
+    OpCode.SET_WATCHES: lambda r: SetWatches(r.long(), r.strings(), r.strings(), r.strings()),
+    OpCode.SET_WATCHES2: lambda r: SetWatches(r.long(), *[r.strings() for _ in range(5)]),
+    OpCode.ADD_WATCH: lambda r: AddWatch(r.string(), r.integer()),
+    OpCode.CHECK_WATCHES: lambda r: CheckWatches(r.string(), r.integer(), False),
+    OpCode.REMOVE_WATCHES: lambda r: CheckWatches(r.string(), r.integer(), True),
+    OpCode.AUTH: _add_auth,
+    OpCode.PING: lambda _: Ping(),
+    OpCode.CLOSE_SESSION: lambda _: CloseSession(),
+    OpCode.WHO_AM_I: lambda _: WhoAmI(),
+}
+
+
+def decode_connect(frame: bytes) -> ConnectRequest:
+    """Decodes the first frame of a connection. Raises JuteError."""
+    try:
+        _, last_zxid, timeout_ms, session_id = _CONNECT_REQUEST.unpack_from(frame)
+        reader = _Reader(frame, _CONNECT_REQUEST.size)
+        password = reader.buffer() or b""
+    except struct.error:
+        raise JuteError("connect request ends before its last field") from None
+    read_only = reader.boolean() if reader.at < len(frame) else None
+    return ConnectRequest(last_zxid, timeout_ms, session_id, password, read_only)
+
+
+def decode_request(frame: bytes) -> tuple[int, Request]:
+    """Decodes any later frame into its xid and request. Raises JuteError."""
+    try:
+        xid, opcode = _REQUEST_HEADER.unpack_from(frame)
+        decode = _REQUESTS.get(opcode)
+        return xid, Unsupported(opcode) if decode is None else decode(_Reader(frame, 8))
+    except struct.error:
+        raise JuteError("frame ends before its last field") from None
+
+
+# ---- frames ------------------------------------------------------------------------------
+
+
+def connect_response(
+    request: ConnectRequest, timeout_ms: int, session_id: int, password: bytes
+) -> bytes:
+    """Encodes the response to `request`. A timeout of 0 means that the session has expired."""
+    body = struct.pack(">iiq", 0, timeout_ms, session_id) + _buffer(password)
+    return _buffer(body if request.read_only is None else body + b"\x00")
+
+
+def response(xid: int, zxid: int, code: int = 0, body: bytes = b"") -> bytes:
+    """Encodes a response. `body` comes from one of the functions below, unless `code` is set."""
+    return _RESPONSE_HEADER.pack(16 + len(body), xid, zxid, code) + body
+
+
+def event(kind: int, path: str, zxid: int = -1) -> bytes:
+    """Encodes a watch event. The frame is the same for all clients."""
+    body = _REQUEST_HEADER.pack(kind, _SYNC_CONNECTED) + string_body(path)
+    return response(_EVENT_XID, zxid, 0, body)
+
+
+# ---- response bodies ---------------------------------------------------------------------
+
+
+def _buffer(data: bytes | None) -> bytes:
+    return _NULL if data is None else _INT.pack(len(data)) + data
+
+
+def int_body(value: int) -> bytes:
+    """For getAllChildrenNumber, and for addWatch with the value 0."""
+    return _INT.pack(value)
+
+
+def string_body(text: str) -> bytes:
+    """For sync."""
+    data = text.encode()
+    return _INT.pack(len(data)) + data
+
+
+def stat_body(stat: Stat) -> bytes:
+    """For exists."""
+    return _STAT.pack(*stat)
+
+
+def data_body(data: bytes | None, stat: Stat) -> bytes:
+    """For getData."""
+    return _buffer(data) + _STAT.pack(*stat)
+
+
+def children_body(names: Sequence[str], stat: Stat | None = None) -> bytes:
+    """For getChildren and getEphemerals, and with `stat` for getChildren2."""
+    body = _INT.pack(len(names)) + b"".join(map(string_body, names))
+    return body if stat is None else body + _STAT.pack(*stat)
+
+
+def acl_body(acl: Sequence[Acl], stat: Stat) -> bytes:
+    """For getACL."""
+    entries = (
+        _INT.pack(perms) + string_body(scheme) + string_body(id) for perms, scheme, id in acl
+    )
+    return _INT.pack(len(acl)) + b"".join(entries) + _STAT.pack(*stat)
+
+
+def identities_body(identities: Sequence[Identity]) -> bytes:
+    """For whoAmI. Each identity is a scheme and a user name."""
+    entries = (string_body(scheme) + string_body(user) for scheme, user in identities)
+    return _INT.pack(len(identities)) + b"".join(entries)
+
+
+def write_body(opcode: int, result: OpResult) -> bytes:
+    """For a write that succeeded."""
+    if opcode == _CREATE:
+        return string_body(result.path)
+    if result.stat is None:
+        return b""
+    if opcode in _SETS:
+        return _STAT.pack(*result.stat)
+    if opcode in _CREATES_WITH_STAT:
+        return string_body(result.path) + _STAT.pack(*result.stat)
+    return b""
+
+
+def _failure(code: int) -> bytes:
+    return _MULTI_HEADER.pack(-1, False, code) + _INT.pack(code)
+
+
+def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> bytes:
+    """For a multi, whether or not it succeeded. The code of the response is OK in both cases."""
+    if any(result.code for result in results):
+        return b"".join(_failure(result.code) for result in results) + _MULTI_END
+    parts: list[bytes] = []
+    for opcode, result in zip(opcodes, results, strict=True):
+        kind = OpCode.CREATE2 if opcode in _CREATES_WITH_STAT else opcode
+        parts += (_MULTI_HEADER.pack(kind, False, 0), write_body(opcode, result))
+    return b"".join(parts) + _MULTI_END
+
+
+def multi_read_body(results: Iterable[tuple[GetData | GetChildren, int, bytes]]) -> bytes:
+    """For a read-only multi. Each result is the read, its error code and its body."""
+    parts = []
+    for read, code, body in results:
+        opcode = OpCode.GET_DATA if isinstance(read, GetData) else OpCode.GET_CHILDREN
+        parts.append(_failure(code) if code else _MULTI_HEADER.pack(opcode, False, 0) + body)
+    return b"".join(parts) + _MULTI_END

@@ -1,0 +1,115 @@
+"""Accepts ZooKeeper connections, and does the work that they share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from kvstore.base.listeners import ConnectionListener
+from kvstore.extensions.zookeeper.access import AccessPolicy
+from kvstore.extensions.zookeeper.commands import FourLetterCommands
+from kvstore.extensions.zookeeper.connection import Connection
+from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
+from kvstore.extensions.zookeeper.server import ZooKeeperServer
+from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.store.node.node import Node
+
+__all__ = ("ZooKeeperListener",)
+
+_LOG = logging.getLogger(__name__)
+_SWEEP_S: Final = 1.0
+_WARNING_INTERVAL_S: Final = 10.0
+
+_Factory = Callable[[], asyncio.Protocol]
+
+
+class ZooKeeperListener:
+    """Connects sockets to a `ZooKeeperServer`."""
+
+    def __init__(
+        self, node: Node, api: GrpcApi, server: ZooKeeperServer, settings: ZooKeeperSettings
+    ) -> None:
+        self.server = server
+        self.policy = AccessPolicy(node, api, settings)
+        self.metrics = ZooKeeperMetrics(server)
+        self._commands = FourLetterCommands(node, self, settings)
+        self.connections: dict[Connection, None] = {}
+        self.ports: dict[bool, int] = {}
+        """The first plaintext (False) and TLS (True) port."""
+        self._loop = asyncio.get_running_loop()
+        self._listeners: list[ConnectionListener] = []
+        self._unflushed: list[Connection] = []
+        self._warned_at: dict[str, float] = {}
+        self._stopped = False
+        self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)
+        api.authenticator.subscribers.append(self._on_auth_change)
+
+    def listen(self, bound: socket.socket, tls: Callable[[_Factory], _Factory] | None) -> None:
+        """Starts accepting connections on a socket, and takes ownership of it."""
+
+        def connect() -> asyncio.Protocol:
+            return Connection(self)
+
+        if bound.family != socket.AF_UNIX:
+            self.ports.setdefault(tls is not None, bound.getsockname()[1])
+        factory = connect if tls is None else tls(connect)
+        self._listeners.append(ConnectionListener("zookeeper", factory, [bound]))
+
+    def add(self, connection: Connection) -> None:
+        """Tracks a new connection."""
+        self.connections[connection] = None
+        if self._stopped:
+            connection.abort()
+
+    async def stop(self) -> None:
+        """Closes all connections. Their sessions continue on other members."""
+        self._stopped = True
+        self._sweep_timer.cancel()
+        self.policy.authenticator.subscribers.remove(self._on_auth_change)
+        for listener in self._listeners:
+            listener.close()
+        for connection in list(self.connections):
+            connection.flush()
+            connection.abort()
+        # The transports need one event loop iteration to finish closing.
+        await asyncio.sleep(0)
+
+    async def run_command(self, name: str) -> str:
+        """Returns the output of a four-letter command."""
+        return await self._commands.run(name)
+
+    def flush_soon(self, connection: Connection) -> None:
+        """Flushes a connection after the current callback, together with all others."""
+        if not self._unflushed:
+            self._loop.call_soon(self._flush)
+        self._unflushed.append(connection)
+
+    def _flush(self) -> None:
+        connections, self._unflushed = self._unflushed, []
+        for connection in connections:
+            connection.flush()
+
+    def warn(self, address: str, message: str) -> None:
+        """Logs a client's mistake. Messages that start alike are rate-limited together."""
+        now, kind = monotonic(), message.partition(" ")[0]
+        if now - self._warned_at.get(kind, float("-inf")) >= _WARNING_INTERVAL_S:
+            self._warned_at[kind] = now
+            _LOG.warning("ZooKeeper client %s: %s", address or "on a local socket", message)
+
+    def _on_auth_change(self) -> None:
+        for connection in list(self.connections):
+            connection.update_access()
+
+    def _sweep(self) -> None:
+        self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)
+        now, stale = monotonic(), self.policy.stale
+        for connection in list(self.connections):
+            if stale:
+                connection.abort()
+            else:
+                connection.check_limits(now)

@@ -1,0 +1,124 @@
+"""Deletes the ephemeral nodes of expired sessions, empty containers and expired TTL nodes.
+
+Every member with the listener runs a reaper, because the leader may not have one. The commands are
+idempotent, and followers wait a little so that usually only the leader proposes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.store.statemachine import Job
+from kvstore.store.statemachine.znodes import Reap, TreeView
+
+__all__ = ("Reaper",)
+
+_LOG = logging.getLogger(__name__)
+
+SCAN_INTERVAL_S: Final = 10.0
+_FOLLOWER_DELAY_S: Final = 0.1
+_RETRY_S: Final = 0.5
+_CONCURRENT_COMMANDS: Final = 128
+_MAX_ENDED_SESSIONS: Final = 10_000
+"""Beyond this number of ended sessions, a scan finds them instead."""
+
+
+def _with_ephemerals(session_ids: set[int], tree: TreeView) -> Job[list[int]]:
+    found = []
+    for session_id in sorted(session_ids):
+        paths = yield from tree.ephemerals(session_id)
+        if paths and tree.session(session_id) is None:
+            found.append(session_id)
+    return found
+
+
+class Reaper:
+    """Cleans up after sessions as they end, and scans the tree periodically."""
+
+    def __init__(self, tree: Tree, interval_s: float = SCAN_INTERVAL_S) -> None:
+        self._tree = tree
+        self._interval_s = interval_s
+        self._ended: set[int] = set()
+        self._scan_at = 0.0
+        self._wake = asyncio.Event()
+
+    def session_ended(self, session_id: int) -> None:
+        """Schedules the deletion of a session's ephemeral nodes."""
+        if len(self._ended) < _MAX_ENDED_SESSIONS:
+            self._ended.add(session_id)
+            self._wake.set()
+        else:
+            self.scan_soon()
+
+    def scan_soon(self) -> None:
+        """Schedules a scan for ended sessions."""
+        self._scan_at = 0.0
+        self._wake.set()
+
+    async def close_sessions(self, session_ids: set[int]) -> None:
+        """Deletes the ephemeral nodes of those sessions that have ended."""
+        await self._close(await self._tree.scan(partial(_with_ephemerals, session_ids)))
+
+    async def run(self) -> None:
+        """Runs until it is canceled."""
+        await self._tree.ready()
+        # Locks and elections wait for the end of a session, so it must not queue behind cleanup.
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._repeat(self._reap_sessions))
+            tasks.create_task(self._repeat(self._reap_nodes))
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await work()
+            except EtcdError as error:
+                detach(error)
+                _LOG.debug("cannot delete expired ZooKeeper nodes: %s", error)
+                await asyncio.sleep(_RETRY_S)
+            except Exception:
+                _LOG.exception("cannot delete expired ZooKeeper nodes")
+                await asyncio.sleep(_RETRY_S)
+
+    async def _reap_sessions(self) -> None:
+        node = self._tree.node
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._scan_at - node.clock()):
+                await self._wake.wait()
+        await self._yield_to_leader()
+        self._wake.clear()
+        ended, self._ended = self._ended, set()
+        try:
+            if node.clock() >= self._scan_at:
+                self._scan_at = node.clock() + self._interval_s
+                await self._close(await self._tree.scan(TreeView.orphaned_sessions))
+            else:
+                await self.close_sessions(ended)
+        except EtcdError:
+            self._scan_at = 0.0
+            raise
+
+    async def _reap_nodes(self) -> None:
+        tree = self._tree
+        await self._yield_to_leader()
+        next_at = tree.node.clock() + self._interval_s
+        paths = await tree.scan(lambda view: view.reapable(tree.node.wall_ms()))
+        for start in range(0, len(paths), _CONCURRENT_COMMANDS):
+            chunk = paths[start : start + _CONCURRENT_COMMANDS]
+            await asyncio.gather(*[tree.write([Reap(path)]) for path in chunk])
+        await asyncio.sleep(next_at - tree.node.clock())
+
+    async def _yield_to_leader(self) -> None:
+        if not self._tree.node.is_leader:
+            await asyncio.sleep(_FOLLOWER_DELAY_S)
+
+    async def _close(self, session_ids: list[int]) -> None:
+        for start in range(0, len(session_ids), _CONCURRENT_COMMANDS):
+            chunk = session_ids[start : start + _CONCURRENT_COMMANDS]
+            await asyncio.gather(*map(self._tree.close_session, chunk))

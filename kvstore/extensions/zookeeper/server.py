@@ -1,0 +1,198 @@
+"""The sessions of one member: delivers their watch events and keeps their leases alive.
+
+A request only marks its session as active. At each tick, the leases of all active sessions are
+renewed in one call to the leader. Pings get their response regardless, so a connection is closed
+if its renewal stays unconfirmed: the client then learns of the danger before its session expires,
+and has time to reach another member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper import jute
+from kvstore.extensions.zookeeper.pipeline import Client
+from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
+from kvstore.extensions.zookeeper.session import Session, WritePolicy
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.extensions.zookeeper.watches import WatchTable
+from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
+
+__all__ = ("ZooKeeperServer",)
+
+_TICK_S: Final = 0.2
+_LEADERLESS_ELECTIONS: Final = 3
+"""The number of election timeouts without a leader after which a member stops serving."""
+
+
+class ZooKeeperServer:
+    """Serves ZooKeeper sessions from a running member."""
+
+    def __init__(
+        self,
+        node: Node,
+        prefix: bytes,
+        min_timeout_ms: int = 4000,
+        max_timeout_ms: int = 40000,
+        scan_interval_s: float = SCAN_INTERVAL_S,
+    ) -> None:
+        self.min_timeout_ms = min_timeout_ms
+        self.max_timeout_ms = max_timeout_ms
+        self.tree = Tree(node, prefix)
+        self.reaper = Reaper(self.tree, scan_interval_s)
+        self.write_policy: WritePolicy | None = None
+        self.watches: WatchTable[Session] = WatchTable()
+        self.connections: dict[Session, None] = {}
+        self.sessions: dict[int, Session] = {}
+        """The connections that own a session, by its ID."""
+        self.disconnected: list[Session] = []
+        """The connections closed since the last tick whose last request still needs a renewal."""
+        self._node = node
+        self._leader_seen_at = -float("inf")
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        """Starts the background work."""
+        tree = self.tree
+        tree.on_session = self._session_changed
+        tree.on_caught_up = self._resume
+        tree.subscribe(self._deliver)
+        tree.start()
+        self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
+
+    async def stop(self) -> None:
+        """Closes all connections. Their sessions can move to other members."""
+        tasks, self._tasks = self._tasks, []
+        self._close_all("the member is stopping")
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if tasks:
+            await self.tree.stop()
+
+    @property
+    def serving(self) -> bool:
+        """Whether this member accepts sessions. It continues to during a normal election."""
+        node = self._node
+        if not self._tasks or node.stopped or node.fenced or not self.tree.enabled:
+            return False
+        grace_s = _LEADERLESS_ELECTIONS * node.running.core.timing.election_s
+        return bool(node.leader_id) or node.clock() - self._leader_seen_at < grace_s
+
+    def connection(self, client: Client) -> Session:
+        """Returns the state machine for a new connection."""
+        session = Session(self, client)
+        self.connections[session] = None
+        return session
+
+    def _close_all(self, reason: str) -> None:
+        for session in list(self.connections):
+            session.close(reason)
+
+    # ---- changes ---------------------------------------------------------------------------
+
+    def _deliver(self, events: Sequence[NodeEvent] | None) -> None:
+        if events is None:
+            # Clients restore their watches when they reconnect, and learn what has changed.
+            self._close_all("watch events were lost to a compaction")
+            self.reaper.scan_soon()
+            return
+        if not self.watches.count:
+            return
+        triggered = [
+            (event, watchers)
+            for event in events
+            if (watchers := self.watches.trigger(event.type, event.path))
+        ]
+        if not triggered:
+            return
+        with self._node.machine.view() as view:
+            tree = TreeView(view, self.tree.prefix)
+            # A multi can have thousands of events with one long ACL.
+            readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}
+            for event, watchers in triggered:
+                frame = jute.event(event.type, event.path, event.zxid)
+                acl = tree.event_acl(event)
+                permitted = readers.setdefault(acl, {})
+                for session in watchers:
+                    if session not in permitted:
+                        permitted[session] = permits(acl, Perm.READ, session.identities)
+                    if permitted[session] and session.client.may_read:
+                        session.deliver(event.zxid, frame)
+
+    def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:
+        session = self.sessions.get(session_id)
+        if session is not None and revision > session.epoch and not session.closing:
+            session.close("the session has expired" if ended else "the session has moved")
+        if ended:
+            self.reaper.session_ended(session_id)
+
+    def _resume(self) -> None:
+        for session in list(self.connections):
+            session.process()
+
+    # ---- leases ----------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        while True:
+            self._tick()
+            await asyncio.sleep(min(_TICK_S, self.min_timeout_ms / 10_000))
+
+    def _tick(self) -> None:
+        now = self._node.clock()
+        if self._node.leader_id:
+            self._leader_seen_at = now
+        due, self.disconnected = self.disconnected, []
+        if not self.serving:
+            for session in list(self.connections):
+                if session.id:
+                    session.close("this member has no leader, or is fenced")
+            return
+        due += [
+            session
+            for session in list(self.connections)
+            if session.timeout_ms and self._check(session, now)
+        ]
+        # Without a leader, renewals would only pile up.
+        for start in range(0, len(due) if self._node.leader_id else 0, MAX_RENEWALS_PER_CALL):
+            chunk = due[start : start + MAX_RENEWALS_PER_CALL]
+            ids = [session.id for session in chunk]
+            done = partial(self._renewed, chunk, now)
+            self._node.renew_leases(ids, done, permitted=True, wait=False)
+
+    def _check(self, session: Session, now: float) -> bool:
+        """Closes a connection that has timed out. Returns whether its lease needs a renewal."""
+        timeout_s = session.timeout_ms / 1000
+        if session.active:
+            session.active = False
+            session.active_at = now
+            if session.renewal_due_at is None and session.epoch and session.client.may_read:
+                session.renewal_due_at = now
+        elif now - session.active_at > timeout_s:
+            session.close("the client has been silent for its session timeout")
+            return False
+        due_at = session.renewal_due_at
+        if due_at is None:
+            return False
+        if now - session.renewed_at > timeout_s * 2 / 3 and now - due_at > timeout_s / 6:
+            session.close("the leader has not confirmed the session")
+            return False
+        return True
+
+    def _renewed(
+        self, sessions: list[Session], sent_at: float, ttls: list[int] | None, _: EtcdError | None
+    ) -> None:
+        if ttls is None:
+            return  # The next tick retries.
+        for session, ttl in zip(sessions, ttls, strict=True):
+            if ttl > 0 and sent_at > session.renewed_at:
+                session.renewed_at = sent_at
+                session.renewal_due_at = session.active_at if session.active_at > sent_at else None
+            elif not ttl and not session.closing:
+                session.close("the session has expired")

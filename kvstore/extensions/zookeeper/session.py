@@ -1,0 +1,563 @@
+"""The state machine of one client connection: requests in, responses and events out.
+
+Requests execute in order, one step at a time. A step is a run of consecutive reads on one view, a
+run of consecutive writes in one log entry, or a single other request. Pipelined writes are thus
+replicated together, but a leader change can neither reorder them nor lose one in the middle.
+
+If the outcome of a step is unknown, the connection closes. Reconnecting gives the session a new
+epoch, so an entry of the old connection that is still in flight has no effect afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import logging
+import math
+import secrets
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+from kvstore import errors
+from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper import jute
+from kvstore.extensions.zookeeper.messages import (
+    AddAuth,
+    CloseSession,
+    ConnectRequest,
+    GetChildren,
+    Multi,
+    OpCode,
+    Ping,
+    Request,
+    SetWatches,
+    Sync,
+    Unsupported,
+    WhoAmI,
+    Write,
+)
+from kvstore.extensions.zookeeper.pipeline import Client, Pipeline
+from kvstore.extensions.zookeeper.reads import (
+    READS,
+    SCANS,
+    LongReadError,
+    list_children,
+    split_watches,
+)
+from kvstore.extensions.zookeeper.reaper import Reaper
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
+from kvstore.store.node.limits import SLICE_S
+from kvstore.store.node.node import CommandKind
+from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, Job, StateView
+from kvstore.store.statemachine.znodes import (
+    Code,
+    EventType,
+    Identity,
+    Operation,
+    Outcome,
+    SessionRecord,
+    TreeView,
+    ZnodeError,
+    close_session_payload,
+    move_session_payload,
+    open_session_payload,
+    read_outcome,
+    read_outcomes,
+    write_cost,
+    writes_payload,
+)
+
+__all__ = ("MAX_CREDENTIAL_BYTES", "MAX_IDENTITIES", "Session", "SessionHost", "WritePolicy")
+
+
+MAX_STEP_REQUESTS: Final = 256
+MAX_STEP_BYTES: Final = 128 * 1024
+"""The limit for the writes that share an entry. A larger write has an entry of its own."""
+MAX_WATCH_BYTES: Final = 128 * 1024 * 1024
+MAX_IDENTITIES: Final = 32
+MAX_CREDENTIAL_BYTES: Final = 4096
+_PASSWORD_BYTES: Final = 16
+_RENEWAL_DELAY_S: Final = 0.5
+"""The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
+
+_REJECTIONS: Final = {
+    errors.NO_SPACE.message: Code.QUOTA_EXCEEDED,
+    errors.DISK_SPACE_LOW.message: Code.QUOTA_EXCEEDED,
+    errors.REQUEST_TOO_LARGE.message: Code.BAD_ARGUMENTS,
+    errors.PERMISSION_DENIED.message: Code.NO_AUTH,
+    errors.USER_EMPTY.message: Code.NO_AUTH,
+}
+"""The store's errors that a client receives as a response. Any other closes the connection."""
+
+
+class WritePolicy(Protocol):
+    """Denies writes that ACLs would allow. The registry bridge's `Ownership` implements it."""
+
+    def forbids(self, user: str, operations: Sequence[Operation]) -> bool: ...
+
+    def catch_up(self) -> Awaitable[None]: ...
+
+
+class SessionHost(Protocol):
+    """What the connections of one member share."""
+
+    tree: Tree
+    reaper: Reaper
+    write_policy: WritePolicy | None
+    watches: WatchTable[Session]
+    connections: dict[Session, None]
+    sessions: dict[int, Session]
+    disconnected: list[Session]
+    min_timeout_ms: int
+    max_timeout_ms: int
+
+    @property
+    def serving(self) -> bool: ...
+
+
+def _secret(password: bytes) -> bytes:
+    return hashlib.sha256(password).digest()
+
+
+def _operations(request: Any) -> Sequence[Operation]:
+    return (request.operation,) if type(request) is Write else request.operations
+
+
+class Session(Pipeline):
+    """One connection of a session."""
+
+    def __init__(self, host: SessionHost, client: Client) -> None:
+        super().__init__(host.tree, client)
+        self.timeout_ms = 0
+        self.epoch = 0
+        """The revision at which this connection took over the session, or 0 before that."""
+        self.identities = [Identity("ip", client.address)]
+        if client.certificate_name is not None:
+            self.identities.append(Identity("x509", client.certificate_name))
+        self.closing = False
+        """Whether the client's closeSession is being replicated."""
+        self.active_at = self.renewed_at = host.tree.node.clock()
+        self.renewal_due_at: float | None = None
+        """The time of the oldest sign of life that has not renewed the lease yet."""
+        self._host = host
+        self._node = host.tree.node
+        self._resumes = False
+        self._takeover = b""
+        """The command that opens or moves the session."""
+
+    # ---- called by the transport -----------------------------------------------------------
+
+    def connect(self, request: ConnectRequest) -> None:
+        """Starts the handshake."""
+        if not self._host.serving:
+            self.close("this member is not serving")
+        elif (
+            request.session_id and self._node.running.core.jobs.paused and not self._node.is_leader
+        ):
+            # The password cannot be checked now, so the session could expire while it waits.
+            self.close("this member is replacing its store")
+        else:
+            self._spawn(self._handshake(request))
+
+    def logged_in(self) -> None:
+        """Takes over the session now, because the client's next request may be far away."""
+        if self.client.may_read and not (self.epoch or self.closed or self._busy):
+            self._take_over(lambda: None)
+
+    def connection_lost(self) -> None:
+        """Discards the connection's requests and watches. The session lives until its timeout."""
+        super().connection_lost()
+        host = self._host
+        host.watches.remove_watcher(self)
+        host.connections.pop(self, None)
+        if host.sessions.get(self.id) is self:
+            del host.sessions[self.id]
+            owed = self.active or self.renewal_due_at is not None
+            if owed and self.client.may_read and not self.closing:
+                host.disconnected.append(self)
+
+    # ---- watches ---------------------------------------------------------------------------
+
+    def watch(self, path: str, mode: int) -> None:
+        """Adds a watch."""
+        if self._host.watches.size_bytes(self) >= MAX_WATCH_BYTES:
+            self.close(f"its watches exceed {MAX_WATCH_BYTES} bytes", logging.WARNING)
+        elif not self.closed:
+            self._host.watches.add(self, path, mode)
+
+    def unwatch(self, path: str, modes: int, remove: bool) -> bool:
+        """Returns whether there is a watch with one of `modes`, and with `remove` removes it."""
+        found = bool(self._host.watches.modes(self, path) & modes)
+        if remove:
+            self._host.watches.remove(self, path, modes)
+        return found
+
+    # ---- the handshake ---------------------------------------------------------------------
+
+    async def _handshake(self, request: ConnectRequest) -> None:
+        host, node, tree = self._host, self._node, self._tree
+        timeout_ms = min(max(request.timeout_ms, host.min_timeout_ms), host.max_timeout_ms)
+        ttl_s = max(
+            math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S), node.machine.config.min_lease_ttl_s
+        )
+        if request.session_id:
+            record = await self._find_session(request)
+            if record is None and request.session_id in node.machine.leases:
+                # Reporting an expiry would make the client continue on a different tree.
+                reason = (
+                    f"lease {request.session_id:x} has no session under {tree.prefix!r}; give all "
+                    "members the same --zookeeper-prefix"
+                )
+                self.close(reason, logging.WARNING)
+                return
+            if record is None:
+                # The client's next session must not find this one's ephemeral nodes.
+                await host.reaper.close_sessions({request.session_id})
+            if record is None or not hmac.compare_digest(record.secret, _secret(request.password)):
+                self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
+                self.close("the session has expired, or its password is wrong")
+                return
+            self.id, password, self._resumes = request.session_id, request.password, True
+            self._takeover = move_session_payload(tree.prefix, self.id, timeout_ms, ttl_s)
+        else:
+            if request.last_zxid > node.revision:
+                await node.linearize()
+            self.id, password = node.new_lease_id(), secrets.token_bytes(_PASSWORD_BYTES)
+            self._takeover = open_session_payload(
+                tree.prefix, self.id, timeout_ms, ttl_s, _secret(password)
+            )
+        if request.last_zxid > node.revision:
+            reason = (
+                f"the client has seen zxid {request.last_zxid}, but the cluster is at revision "
+                f"{node.revision}; restart the client"
+            )
+            self.close(reason, logging.WARNING)
+            return
+
+        def accept() -> None:
+            self.timeout_ms = timeout_ms
+            self.active = True
+            self.client.send(jute.connect_response(request, timeout_ms, self.id, password))
+
+        # A client can log in only after the handshake, and must not cause writes before that.
+        if self.client.may_read:
+            self._take_over(accept)
+        else:
+            self._complete(accept)
+
+    async def _find_session(self, request: ConnectRequest) -> SessionRecord | None:
+        """Returns the current record of a session that a client resumes. If the local record shows
+        that the client owns it, keeps the session alive while this member catches up."""
+
+        def find(view: TreeView) -> SessionRecord | None:
+            return view.session(request.session_id)
+
+        local = await self._tree.read(find)
+        owns = local is not None and hmac.compare_digest(local.secret, _secret(request.password))
+        leases = [request.session_id] if owns and self.client.may_read else []
+        with self._node.renewals.keeping_alive(leases, MEMBER):
+            return await self._tree.read(find, linearizable=True)
+
+    def _take_over(self, then: Callable[[], None]) -> None:
+        """Opens the session or moves it to this connection."""
+        began = self._node.clock()
+
+        def done(result: ApplyResult | None, error: EtcdError | None) -> None:
+            if result is None or read_outcome(result.body).code:
+                self.close(f"cannot open the session: {error or 'it has expired'}")
+            elif not self.closed:
+                if (previous := self._host.sessions.get(self.id)) is not None:
+                    previous.close("the session has moved")
+                self._host.sessions[self.id] = self
+                self.epoch, self.renewed_at, self.renewal_due_at = result.revision, began, None
+                self._complete(then)
+
+        def renewed(ttl_s: int | None, error: EtcdError | None) -> None:
+            if not ttl_s:
+                self.close(f"cannot renew the session: {error or 'it has expired'}")
+            elif not self.closed:
+                self._node.write(CommandKind.ZNODES, self._takeover, done, MEMBER)
+
+        self._busy = True
+        if self._resumes:
+            self._node.lease_keep_alive(self.id, renewed, permitted=True)
+        else:
+            self._node.write(CommandKind.ZNODES, self._takeover, done, MEMBER)
+
+    # ---- steps -----------------------------------------------------------------------------
+
+    def _step(self) -> None:
+        request = self._queue[0][1]
+        kind, client = type(request), self.client
+        if not self.epoch and client.may_read and kind is not AddAuth:
+            self._take_over(lambda: None)
+        elif kind is Write or kind is Multi:
+            if not (client.may_write and self.epoch):
+                self._spawn(self._deny(self._node.users.state))
+            elif self._is_forbidden(request):
+                self._spawn(self._deny_write(request))
+            else:
+                self._write()
+        elif kind is Ping:
+            self._respond()
+        elif kind is AddAuth:
+            self._add_auth(request)
+        elif kind is WhoAmI:
+            users = [
+                Identity(scheme, name.partition(":")[0] if scheme == "digest" else name)
+                for scheme, name in self.identities
+            ]
+            self._respond(body=jute.identities_body(users))
+        elif kind is CloseSession:
+            self._close_session()
+        elif kind is Unsupported:
+            self._reject(request.opcode)
+        elif not client.may_read:
+            self._spawn(self._deny(self._node.users.state))
+        elif kind in SCANS:
+            self._spawn(self._scan(request))
+        else:
+            self._read(synced=kind is Sync)
+
+    async def _deny(self, auth: AuthState) -> None:
+        """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
+        outdated = await self._node.users.is_outdated(auth)
+        self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
+
+    def _is_forbidden(self, request: Request) -> bool:
+        policy, principal = self._host.write_policy, self.client.principal
+        if policy is None or principal is None:
+            return False
+        return policy.forbids(principal.user, _operations(request))
+
+    async def _deny_write(self, request: Request) -> None:
+        """Like `_deny`, for a write that the policy forbids."""
+        assert self._host.write_policy is not None
+        await self._host.write_policy.catch_up()
+        allowed = not self._is_forbidden(request)
+        self._complete(lambda: None if allowed else self._respond(Code.NO_AUTH))
+
+    def _reject(self, opcode: int) -> None:
+        if opcode == OpCode.RECONFIG:
+            self._respond(Code.RECONFIG_DISABLED)
+            return
+        if opcode == OpCode.SASL:
+            # Java's client ignores the code, and fails because the token is null.
+            self._respond(Code.AUTH_FAILED, jute.int_body(-1))
+        else:
+            self._respond(Code.UNIMPLEMENTED, zxid=0)
+        self.close(f"request type {opcode} is not supported")
+
+    def _read(self, *, synced: bool) -> None:
+        def execute(view: StateView) -> Job[bool]:
+            yield from ()
+            try:
+                if not self._tree.behind and self.client.may_read:
+                    self._execute_reads(TreeView(view, self._tree.prefix))
+            except LongReadError:
+                return False
+            except Exception:
+                self._crashed()
+            return True
+
+        def done(executed: bool | None, error: EtcdError | None) -> None:
+            if error is not None:
+                self.close(error.message)
+                return
+            if not executed and not self.closed:
+                self._spawn(self._scan(self._queue[0][1]))
+                return
+            self._busy = False
+            if self._queue:
+                # Other clients' reads go first.
+                asyncio.get_running_loop().call_soon(self.process)
+            else:
+                self.process()
+
+        self._busy = True
+        self._node.read(execute, done, linearizable=synced, short=True)
+
+    def _execute_reads(self, tree: TreeView) -> None:
+        queue, clock = self._queue, self._node.running.core.clock
+        deadline = clock() + SLICE_S
+        for position in range(MAX_STEP_REQUESTS):
+            if not queue or self._writing_paused or (position and clock() > deadline):
+                return
+            request = queue[0][1]
+            read = READS.get(type(request))
+            if read is None or (position and type(request) is Sync):
+                return
+            if type(request) is SetWatches:
+                request, rest = split_watches(request)
+                if rest is not None:
+                    xid, _, size = queue[0]
+                    queue[0] = xid, rest, size
+                    read(self, tree, request)
+                    continue
+            try:
+                body = read(self, tree, request)
+            except ZnodeError as error:
+                self._respond(error.code)
+            else:
+                self._respond(0, body)
+
+    async def _scan(self, request: Any) -> None:
+        """Executes a read that yields to the event loop."""
+        scan = SCANS.get(type(request), list_children)
+
+        def job(view: TreeView) -> Job[tuple[int, bytes, int]]:
+            try:
+                result = yield from scan(self, view, request)
+            except ZnodeError as error:
+                return int(error.code), b"", view.revision
+            return 0, result, view.revision
+
+        self._ordering = self._scanning = True
+        code, body, zxid = await self._tree.scan(job)
+
+        def set_watch() -> None:
+            if type(request) is GetChildren and request.watch and not (code or self.closed):
+                self._watch_children(request.path, zxid)
+
+        self._complete_in_order([(zxid, partial(self._respond, code, body, zxid))], set_watch)
+
+    def _watch_children(self, path: str, zxid: int) -> None:
+        """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
+        with self._node.machine.view() as view:
+            node = TreeView(view, self._tree.prefix).get(path)
+        if node is None or node.stat.czxid > zxid:
+            self.notify(jute.event(EventType.DELETED, path))
+        elif node.stat.pzxid > zxid:
+            self.notify(jute.event(EventType.CHILDREN_CHANGED, path))
+        else:
+            self.watch(path, CHILDREN)
+
+    def _write(self) -> None:
+        node = self._node
+        writes: list[Request] = []
+        total_bytes = cost = 0
+        max_bytes = min(MAX_STEP_BYTES, node.config.max_request_bytes // 4)
+        for _, request, size in self._queue:
+            total_bytes += size
+            if type(request) is not Write and type(request) is not Multi:
+                break
+            if writes and (total_bytes > max_bytes or len(writes) == MAX_STEP_REQUESTS):
+                break
+            if writes and self._is_forbidden(request):
+                break
+            own_cost = write_cost(_operations(request))
+            if own_cost and not cost and self._is_full(own_cost):
+                # Deletes must still succeed, so they do not share an entry with this write.
+                if writes:
+                    break
+                full = Outcome(Code.QUOTA_EXCEEDED, [])
+                self._audit([request], [full])
+                self._respond_to_write(full)
+                return
+            cost += own_cost
+            writes.append(request)
+
+        def done(result: ApplyResult | None, error: EtcdError | None) -> None:
+            if result is not None:
+                outcomes = read_outcomes(result.body)
+            elif error is not None and error.message in _REJECTIONS:
+                outcomes = [Outcome(_REJECTIONS[error.message], [])] * len(writes)
+            else:
+                self._audit(writes, [Outcome(Code.CONNECTION_LOSS, [])] * len(writes))
+                self.close(f"cannot replicate a write: {error}")
+                return
+            # Writes without an outcome were not executed, and stay in the queue.
+            self._audit(writes[: len(outcomes)], outcomes)
+            self._complete_in_order(
+                [
+                    (each.zxid or sys.maxsize, partial(self._respond_to_write, each))
+                    for each in outcomes
+                ]
+            )
+
+        operations = [_operations(request) for request in writes]
+        payload = writes_payload(
+            self._tree.prefix, node.wall_ms(), self.id, self.identities, operations, self.epoch
+        )
+        self._busy = self._ordering = True
+        node.write(CommandKind.ZNODES, payload, done, self.client.principal)
+
+    def _audit(self, writes: Sequence[Request], outcomes: Sequence[Outcome]) -> None:
+        """Records writes, also if their client has disconnected meanwhile."""
+        if (audit := self.client.audit) is not None:
+            for request, (code, results, zxid) in zip(writes, outcomes, strict=True):
+                paths = [result.path for result in results]
+                audit(request, code, zxid or self._tree.revision, paths, self.id)
+
+    def _is_full(self, cost: int) -> bool:
+        try:
+            return self._node.over_quota(cost)
+        except EtcdError as error:
+            errors.detach(error)
+            return True
+
+    def _respond_to_write(self, outcome: Outcome) -> None:
+        if self.closed:
+            return
+        xid, request, size = self._queue.popleft()
+        self.queued_bytes -= size
+        code, results, zxid = outcome
+        zxid = zxid or self._tree.revision
+        if type(request) is Multi and (results or not code):
+            frame = jute.response(xid, zxid, 0, jute.multi_body(request.opcodes, results))
+        else:
+            body = b"" if code else jute.write_body(request.opcode, results[0])
+            frame = jute.response(xid, zxid, code, body)
+        self.client.send(frame)
+        if code and code in (Code.SESSION_EXPIRED, Code.SESSION_MOVED):
+            self.close("the session has expired or moved")
+
+    def _add_auth(self, request: AddAuth) -> None:
+        scheme, credentials = request
+
+        def finish(accepted: bool) -> None:
+            if not accepted:
+                self._respond(Code.AUTH_FAILED, zxid=0)
+                self.close("authentication failed")
+                return
+            if scheme == "digest":
+                text = credentials.decode("utf-8", "replace")
+                digest = hashlib.sha1(text.encode(), usedforsecurity=False).digest()
+                name = f"{text.partition(':')[0]}:{base64.b64encode(digest).decode()}"
+                if Identity(scheme, name) not in self.identities:
+                    self.identities.append(Identity(scheme, name))
+            self._respond(zxid=0)
+
+        if scheme != "digest":
+            finish(any(identity.scheme == scheme for identity in self.identities))
+        else:
+            # The transport verifies a login before it passes on the next request of another type.
+            fits = len(credentials) <= MAX_CREDENTIAL_BYTES
+            finish(fits and len(self.identities) < MAX_IDENTITIES)
+
+    def _close_session(self) -> None:
+        def finish(code: int = 0) -> None:
+            self._respond(code)
+            self.close("the client closed the session")
+
+        def done(result: ApplyResult | None, error: EtcdError | None) -> None:
+            unknown = Outcome(Code.CONNECTION_LOSS, [])
+            self._audit(
+                [CloseSession()], [unknown if result is None else read_outcome(result.body)]
+            )
+            if result is None:
+                self.close(f"cannot close the session: {error}")
+            else:
+                self._complete(lambda: finish(read_outcome(result.body).code))
+
+        if not self.epoch:
+            finish()
+            return
+        self._busy = self.closing = True
+        payload = close_session_payload(self._tree.prefix, self.id, self.epoch)
+        self._node.write(CommandKind.ZNODES, payload, done, MEMBER)

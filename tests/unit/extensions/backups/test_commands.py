@@ -1,0 +1,109 @@
+"""Tests for `snapshot list`, `status` and `restore` with a destination."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from kvstore.cli.main import cli
+from kvstore.extensions.backups.destination import open_destination
+from kvstore.extensions.backups.manifest import Manifest
+from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot
+
+KEYS = "--encryption-key-file=keys"
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_keys(Path("keys"), 1)
+
+
+def store(
+    revision: int, at: int = 0, *, cluster_id: int = 0xA, key_file: str = "", lineage: str = ""
+) -> Manifest:
+    file = write_snapshot(Path("db"), revision - 1)
+    return open_destination("d", key_file=key_file).store(
+        file, cluster_id=cluster_id, time=NOON + at, lineage=lineage
+    )
+
+
+def snapshot(command: str, *, fails: bool = False) -> str:
+    result = CliRunner().invoke(cli, ["snapshot", *shlex.split(command)], catch_exceptions=False)
+    assert bool(result.exit_code) == fails, result.output
+    return result.output
+
+
+def test_list_shows_and_filters_backups() -> None:
+    first, second = store(2), store(3, 1, cluster_id=0xB)
+    assert snapshot("list d").startswith(f"{first.name}, 2027-01-15T12:00:00Z, a, , 2, ")
+    assert second.name in snapshot("list d -w table")
+    listed = json.loads(snapshot("list d --cluster-id=B -w json"))
+    assert listed == {"backups": [second.fields()]}
+    assert "--cluster-id=a (latest: " in snapshot("status d --latest", fails=True)
+    assert first.name in snapshot("status d --latest --cluster-id=a")
+
+
+def test_every_way_to_name_a_backup_restores_the_same_cluster() -> None:
+    store(2)
+    latest = store(3, 1, key_file="keys")
+    sources = (
+        "db",
+        f"d --latest {KEYS}",
+        f"d/{latest.name} {KEYS}",
+        f"d/{latest.file_name} {KEYS}",
+    )
+    outputs = [snapshot(f"restore {each} --data-dir=r{n}") for n, each in enumerate(sources)]
+    assert all("Restored revision 3" in output for output in outputs)
+    assert len({output.split("new cluster ")[1].split()[0] for output in outputs}) == 1
+
+
+def test_an_unencrypted_backup_is_an_ordinary_compressed_snapshot() -> None:
+    assert snapshot(f"status d/{store(2).file_name}") == snapshot("status db")
+
+
+def test_a_corrupt_latest_backup_fails_instead_of_restoring_an_older_one() -> None:
+    store(2)
+    file = Path("d", store(3, 1).file_name)
+    file.write_bytes(file.read_bytes()[:-1])
+    assert "is corrupt" in snapshot("restore d --latest --data-dir=r", fails=True)
+    assert not Path("r").exists()
+
+
+def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() -> None:
+    full, empty = store(3), store(1, 1)
+    output = snapshot("restore d --latest --data-dir=r", fails=True)
+    assert f"{empty.name} has the latest time, but {full.name} has a higher revision" in output
+    assert not Path("r").exists()
+
+
+def test_a_fast_clock_does_not_hide_the_backups_of_a_restored_cluster() -> None:
+    store(2, 86400, lineage="x")
+    restored = store(3, cluster_id=0xB, lineage="x")
+    assert f"{restored.name} has a higher revision" in snapshot("status d --latest", fails=True)
+    assert restored.name in snapshot("status d --latest --cluster-id=b")
+
+
+def test_mistakes_are_explained() -> None:
+    unencrypted, encrypted = store(2), store(3, 1, key_file="keys")
+    Path("empty").mkdir()
+    for command, message in {
+        "status d": "add --latest",
+        "status empty --latest": "no backups found in empty",
+        "status db --latest": "require a destination",
+        "status db --s3-endpoint=http://127.0.0.1:1": "requires an s3:// location",
+        "status d --latest --cluster-id=prod": "not a hexadecimal ID",
+        "status d --latest": "specify the key file",
+        f"status d/{encrypted.file_name}": "specify the key file",
+        f"status d/{unencrypted.name} {KEYS}": "it is not encrypted",
+        f"status db {KEYS}": "not an encrypted backup",
+        f"status empty/{encrypted.name}": "backup not found",
+        "status d --latest --encryption-key-file=missing": "file missing does not exist",
+        "list missing": "not an existing directory",
+        f"save file.db {KEYS}": "require a destination",
+    }.items():
+        assert message in snapshot(command, fails=True), command

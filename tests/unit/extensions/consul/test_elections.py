@@ -1,0 +1,40 @@
+"""Tests Consul requests that an election interrupts."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+from pathlib import Path
+
+from tests.unit.extensions.consul.api import json_of, serving
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+
+@on_leaping_loop
+async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        world = api.opened.world
+        await api.register("web", Check={"TTL": "1h"})
+        session = json_of(await api.request("PUT", "session/create", {"TTL": "1h"}))["ID"]
+        await api.put("kv/key", b"1")
+        numbers = count()
+        requests = [
+            lambda: api.put("agent/check/pass/service:web"),
+            lambda: api.register("db", Port=next(numbers)),
+            lambda: api.put(f"session/renew/{session}"),
+            lambda: api.put(f"kv/lock?acquire={session}"),
+            lambda: api.get("kv/key"),
+            lambda: api.get("kv/?recurse"),
+        ]
+
+        async def transfer() -> None:
+            for name in "bac" * 3:
+                await world.nodes.have_lead(world.registries[name].node)
+
+        transfers = asyncio.create_task(transfer())
+
+        async def repeat(number: int) -> None:
+            while not transfers.done():
+                await requests[number]()
+
+        await asyncio.gather(transfers, *map(repeat, range(len(requests))))

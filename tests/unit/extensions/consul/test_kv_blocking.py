@@ -1,0 +1,127 @@
+"""Tests which blocking KV queries wake, when, and with which index."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.app import make_app
+from tests.support.frontends import Frontends, HttpResponse, http_frontends
+from tests.unit.extensions.consul.api import json_of
+from tests.unit.store.node.nodes import get, put
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+
+def index_of(response: HttpResponse) -> int:
+    return int(response.headers["X-Consul-Index"])
+
+
+class BlockingQuery:
+    """A blocking query in flight."""
+
+    def __init__(self, frontends: Frontends, path: str, index: int) -> None:
+        self.path = path
+        joint = "&" if "?" in path else "?"
+        requested = frontends.get(f"/v1/kv/{path}{joint}index={index}&wait=60s")
+        self.task = asyncio.create_task(requested)
+
+    async def stays(self) -> None:
+        """Asserts that the query is still blocked after a few seconds."""
+        await asyncio.sleep(5)
+        assert not self.task.done(), self.path
+
+    async def wakes(self) -> HttpResponse:
+        started = asyncio.get_running_loop().time()
+        response = await self.task
+        assert asyncio.get_running_loop().time() - started < 5, self.path
+        return response
+
+
+@on_leaping_loop
+async def test_only_a_change_wakes(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        await frontends.put("/v1/kv/a", data=b"one")
+        existing = index_of(await frontends.get("/v1/kv/a"))
+        waiting = BlockingQuery(frontends, "a", existing)
+        await frontends.put("/v1/kv/a", data=b"one")
+        await frontends.put("/v1/kv/ab", data=b"one")
+        await waiting.stays()
+        (entry,) = json_of(await frontends.get("/v1/kv/a"))
+        assert entry["CreateIndex"] == entry["ModifyIndex"]
+        await frontends.put("/v1/kv/a?flags=1", data=b"one")
+        woken = await waiting.wakes()
+        assert json_of(woken)[0]["Flags"] == 1
+        assert index_of(woken) > existing
+
+        started = asyncio.get_running_loop().time()
+        quiet = await frontends.get(f"/v1/kv/a?index={index_of(woken)}&wait=2s")
+        assert 2 <= asyncio.get_running_loop().time() - started <= 2.2
+        assert (quiet.body, index_of(quiet)) == (woken.body, index_of(woken))
+        future = await frontends.get(f"/v1/kv/a?index={index_of(woken) + 10**6}&wait=2s")
+        assert index_of(woken) <= index_of(future) < 10**6
+
+
+@on_leaping_loop
+async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        node = next(iter(frontends.world.nodes.by_name.values()))
+        for path in ("new/a", "new/?recurse", "new/?keys"):
+            missing = await frontends.get(f"/v1/kv/{path}")
+            waiting = BlockingQuery(frontends, path, index_of(missing))
+            others = [b"/consul/kv/other%d" % number for number in range(100)]
+            await asyncio.gather(*(put(node, other, path.encode()) for other in others))
+            await waiting.stays()
+            await frontends.put("/v1/kv/new/a", data=b"x")
+            created = await waiting.wakes()
+            assert created.status == 200
+            waiting = BlockingQuery(frontends, path, index_of(created))
+            await frontends.request("DELETE", "/v1/kv/new/a")
+            removed = await waiting.wakes()
+            assert (removed.status, removed.body) == (404, b"")
+            assert index_of(removed) > index_of(created)
+            await BlockingQuery(frontends, path, index_of(removed)).stays()
+
+
+@on_leaping_loop
+async def test_destroying_a_session_wakes_queries(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        session = json_of(await frontends.put("/v1/session/create"))["ID"]
+        await frontends.put(f"/v1/kv/w/lock?acquire={session}", data=b"x")
+        for path in ("w/lock", "w/?recurse"):
+            waiting = BlockingQuery(
+                frontends, path, index_of(await frontends.get(f"/v1/kv/{path}"))
+            )
+            await waiting.stays()
+            if path == "w/lock":
+                first = waiting
+        await frontends.put(f"/v1/session/destroy/{session}")
+        for each in (first, waiting):
+            (entry,) = json_of(await each.wakes())
+            assert "Session" not in entry
+
+
+@on_leaping_loop
+async def test_old_index(tmp_path: Path) -> None:
+    """A query with an old index returns immediately only if its keys have changed since."""
+    async with http_frontends(tmp_path, make_app) as frontends:
+        node = next(iter(frontends.world.nodes.by_name.values()))
+        await put(node, b"/consul/kv/old", b"x")
+        existing = (await get(node, b"/consul/kv/old")).header.revision
+        await put(node, b"elsewhere", b"x")
+        streams = node.watches.streams
+        first = BlockingQuery(frontends, "old", existing)
+        folder = BlockingQuery(frontends, "?recurse", existing)
+        await first.stays()
+        await folder.stays()
+        await put(node, b"/consul/kv/old", b"y")
+        changed = index_of(await first.wakes())
+        await folder.wakes()
+        await frontends.get(f"/v1/kv/old?index={existing}&wait=60s")
+        # Stay idle until the key's scope is closed.
+        await asyncio.sleep(limits.SCOPE_IDLE_S + 1)
+        assert node.watches.streams == streams
+        again = BlockingQuery(frontends, "old", changed)
+        await again.stays()
+        await BlockingQuery(frontends, "old", existing).wakes()
+        assert not again.task.done()

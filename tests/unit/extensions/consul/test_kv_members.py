@@ -1,0 +1,59 @@
+"""Tests concurrent Consul KV access through several members."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+MEMBERS = ("a", "b", "c")
+
+
+async def put_key(api: ConsulClient, path: str, value: object = b"x") -> bool:
+    response = await api.request(
+        "PUT", path, value if isinstance(value, bytes) else str(value).encode()
+    )
+    assert response.status == 200, response.text
+    return json_of(response)
+
+
+async def count_up(api: ConsulClient, times: int) -> None:
+    """Increments a counter with check-and-set."""
+    while times:
+        (entry,) = await api.get("kv/counter")
+        count = int((await api.request("GET", "kv/counter?raw")).body)
+        times -= await put_key(api, f"kv/counter?cas={entry['ModifyIndex']}", count + 1)
+
+
+@on_leaping_loop
+async def test_members_agree(tmp_path: Path) -> None:
+    async with serving(tmp_path, *MEMBERS) as first:
+        clients = [first(name) for name in MEMBERS]
+        # Unconditional writes never conflict.
+        writes = [put_key(api, "kv/hot", number) for number in range(8) for api in clients]
+        assert all(await asyncio.gather(*writes))
+
+        await put_key(first, "kv/counter", 0)
+        await asyncio.gather(*(count_up(api, 5) for api in clients))
+        assert (await first.request("GET", "kv/counter?raw")).body == b"15"
+
+        sessions = [json_of(await api.request("PUT", "session/create"))["ID"] for api in clients]
+        takes = [
+            put_key(api, f"kv/lock?acquire={session}")
+            for api, session in zip(clients, sessions, strict=True)
+        ]
+        got = await asyncio.gather(*takes)
+        assert sorted(got) == [False, False, True]
+        holder = sessions[got.index(True)]
+        for api in clients:
+            assert (await api.get("kv/lock"))[0]["Session"] == holder
+
+        # Every member enforces the delay of a lost lock.
+        await first.put(f"session/destroy/{holder}")
+        others = [each for each in sessions if each != holder]
+        for api in clients:
+            assert not await put_key(api, f"kv/lock?acquire={others[0]}")
+        await asyncio.sleep(16)
+        assert await put_key(clients[-1], f"kv/lock?acquire={others[1]}")

@@ -1,0 +1,88 @@
+"""Tests of lint warnings from gateway reports, and of credential resolution."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport
+from kvstore.extensions.mesh.lint import check
+from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.workloads import ServiceView, Workload
+from kvstore.model.names import ServiceName
+from tests.support.gateway_api import document
+
+
+def parsed(*resources: dict[str, Any]) -> list[AnyDocument]:
+    reading = read("\n---\n".join(map(json.dumps, resources)), "a.yaml", Scope("shop"))
+    assert not reading.errors
+    return list(reading.documents)
+
+
+def gateway(namespace: str) -> dict[str, Any]:
+    listener = {"name": "a", "port": 443, "protocol": "HTTPS", "hostname": f"{namespace}.test"}
+    listeners = [listener | {"tls": {"certificateRefs": [{"name": "web"}]}}]
+    return document("Gateway", "edge", namespace, gatewayClassName="any", listeners=listeners)
+
+
+def inventory(*directories: str) -> dict[str, str]:
+    return {REPORT_KEY: GatewayReport(dict.fromkeys(directories, ""), is_complete=True).encode()}
+
+
+SHARED = "the namespaces bank, shop share the credential web without a ReferenceGrant"
+
+
+@pytest.mark.parametrize(
+    ("metadata", "expected"),
+    [
+        (inventory("shop/web", "bank/web"), []),
+        (inventory("shop/web", "web"), []),
+        (inventory("web"), [SHARED, SHARED]),
+        ({}, [SHARED, SHARED]),  # an older gateway
+        (inventory("shop/web"), ["gateway one cannot use the certificate bank/web: not found"]),
+        ({REPORT_KEY: '{"certificates": [1]}'}, []),
+    ],
+)
+def test_lint_reports_missing_and_shared_credentials(
+    metadata: dict[str, str], expected: list[str]
+) -> None:
+    instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
+    services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
+    warnings = check(parsed(gateway("shop"), gateway("bank")), services)
+    assert [each.text.partition(";")[0] for each in warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("reference", "is_granted", "directories"),
+    [
+        ({}, False, ("shop/ca", "ca-cacert", "ca")),
+        ({"namespace": "bank"}, False, ("ca-cacert", "ca")),
+        ({"namespace": "bank"}, True, ("bank/ca", "ca-cacert", "ca")),
+        ({"kind": "Wallet"}, False, None),
+    ],
+)
+def test_a_backend_policy_needs_a_grant_for_the_ca_of_another_namespace(
+    reference: dict[str, str], is_granted: bool, directories: tuple[str, ...] | None
+) -> None:
+    policy = document(
+        "BackendTLSPolicy",
+        "a",
+        targetRefs=[{"group": "", "kind": "Service", "name": "payment"}],
+        validation={"hostname": "a.test", "caCertificateRefs": [{"name": "ca", **reference}]},
+    )
+    grantee = {
+        "group": "gateway.networking.k8s.io",
+        "kind": "BackendTLSPolicy",
+        "namespace": "shop",
+    }
+    spec = {"from": [grantee], "to": [{"group": "", "kind": "ConfigMap", "name": "ca"}]}
+    grants = [document("ReferenceGrant", "a", "bank", **spec)] if is_granted else []
+    (by_port,) = Policies(parsed(policy, *grants)).gateway_api.encryption.values()
+    tls = by_port[""].spec.tls
+    assert tls.ca_credential
+    assert (None if tls.is_unresolved else tls.ca_credential.directories) == directories

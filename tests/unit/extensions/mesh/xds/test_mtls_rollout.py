@@ -1,0 +1,127 @@
+"""Tests the stages in which a change of mutual TLS modes is served, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from itertools import groupby
+from typing import Any
+
+import pytest
+
+pytest.importorskip("envoy.config", reason="xds-protos is not installed")
+
+from envoy.config.listener.v3.listener_pb2 import Listener
+
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
+from tests.support.sample_mesh import SHOP, sidecar
+from tests.unit.extensions.mesh.builders import document
+from tests.unit.store.node.time_skipping_loop import LeapingLoop
+
+INBOUND = {"8080": {"listen": "10.0.0.5:8080", "to": "127.0.0.1:8080", "name": "http"}}
+TICK_S = 0.1
+
+
+class _VirtualLoop(LeapingLoop):
+    """Time passes only in timers, however long the code takes."""
+
+    def time(self) -> float:
+        return self.leaps.leapt_s
+
+
+def run(main: Coroutine[Any, Any, Any]) -> Any:
+    with asyncio.Runner(loop_factory=_VirtualLoop) as runner:
+        return runner.run(main)
+
+
+def policies(payment: str, cart: str = "PERMISSIVE") -> Policies:
+    return Policies(
+        document("pa", f"selector: {{matchLabels: {{app: {name}}}}}\nmtls: {{mode: {mode}}}", name)
+        for name, mode in (("payment", payment), ("cart", cart))
+    )
+
+
+def transports(served: Policies) -> str:
+    """Describes what callers send to `payment`, and what its sidecar accepts."""
+    translation = Translation(served, SHOP)
+    name = "outbound|8080||payment.shop.svc.cluster.local"
+    endpoints = translation.build(ResourceType.ENDPOINTS, name, sidecar()).resource
+    server = sidecar("payment", inbound=INBOUND)
+    listener = translation.build(ResourceType.LISTENER, "inbound|8080", server).resource
+    assert endpoints and listener
+    chains = [each.name for each in Listener.FromString(listener.body).filter_chains]
+    sent = "mutual-tls" if b"tlsMode" in endpoints.body else "plain"
+    return f"{sent} to {'both' if len(chains) > 1 else chains[0]}"
+
+
+def observe(*versions: Policies, is_acknowledged: bool = True) -> list[tuple[str, float]]:
+    """Stores one version per tick. Returns each state, with its start after the first change."""
+
+    async def main() -> list[str]:
+        rollout = MtlsRollout(lambda: None, lambda: is_acknowledged)
+        states = []
+        for tick in range(70):
+            states.append(transports(await rollout.staged(versions[min(tick, len(versions) - 1)])))
+            await asyncio.sleep(TICK_S)
+        assert await rollout.staged(versions[-1]) is versions[-1]
+        return states
+
+    groups = groupby(enumerate(run(main())), key=lambda each: each[1])
+    return [(state, (next(ticks)[0] - 1) * TICK_S) for state, ticks in groups][1:]
+
+
+@pytest.mark.parametrize(
+    ("modes", "states"),
+    [
+        ("DISABLE PERMISSIVE", ["plain to both", "mutual-tls to both"]),
+        ("DISABLE STRICT", ["plain to both", "mutual-tls to both", "mutual-tls to mutual-tls"]),
+        ("PERMISSIVE DISABLE", ["plain to both", "plain to plain"]),
+        ("STRICT DISABLE", ["mutual-tls to both", "plain to both", "plain to plain"]),
+        (
+            "DISABLE PERMISSIVE STRICT",
+            ["plain to both", "mutual-tls to both", "mutual-tls to mutual-tls"],
+        ),
+        (
+            "DISABLE STRICT DISABLE",
+            ["plain to both", "mutual-tls to both", "plain to both", "plain to plain"],
+        ),
+    ],
+)
+def test_servers_always_accept_what_callers_send(modes: str, states: list[str]) -> None:
+    assert [state for state, _ in observe(*map(policies, modes.split()))] == states
+
+
+@pytest.mark.parametrize(("is_acknowledged", "earliest_s"), [(True, 1.0), (False, 4.9)])
+def test_strict_is_delayed_by_a_limited_time(is_acknowledged: bool, earliest_s: float) -> None:
+    *_, (_, at_s) = observe(
+        policies("DISABLE"), policies("STRICT"), is_acknowledged=is_acknowledged
+    )
+    assert earliest_s <= at_s <= earliest_s + 0.4
+
+
+def test_further_changes_do_not_postpone_strict() -> None:
+    churn = [policies("STRICT", cart) for cart in ("DISABLE", "STRICT") * 20]
+    *_, (state, at_s) = observe(policies("DISABLE"), *churn)
+    assert state == "mutual-tls to mutual-tls"
+    assert at_s < 1.5
+
+
+@pytest.mark.parametrize("cart", ["PERMISSIVE", "DISABLE"])
+def test_permissive_becomes_strict_at_once(cart: str) -> None:
+    states = observe(policies("PERMISSIVE"), policies("STRICT", cart))
+    assert states == [("mutual-tls to mutual-tls", 0)]
+
+
+def test_other_policies_are_not_held_back() -> None:
+    async def main() -> None:
+        rollout = MtlsRollout(lambda: None, lambda: False)
+        await rollout.staged(policies("DISABLE"))
+        denial = document("ap", "action: DENY\nrules: [{}]")
+        served = await rollout.staged(Policies([*policies("STRICT").documents, denial]))
+        assert transports(served) == "plain to both"
+        assert served.authorization_policies == [denial]
+
+    run(main())

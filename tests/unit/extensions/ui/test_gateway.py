@@ -1,0 +1,40 @@
+"""The API gateway endpoints of the HTTP API."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvstore.extensions.ui.routes import BASE
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb import gateway_pb2 as pb
+from tests.support.site import site
+from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
+from tests.unit.store.node.on_loop import on_loop
+
+SERVICE = "/kvstore.gateway.v1.Gateway/"
+ANONYMOUS = CallerInfo({}, "", 10.0)
+
+
+@on_loop
+async def test_clients_plans_and_usage(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        calls = InProcessCalls(opened.apis["a"].table)
+        plan = pb.SetPlanRequest(plan=pb.Plan(name="gold", per_minute=1000))
+        await calls.call_raw(SERVICE + "SetPlan", plan.SerializeToString(), ANONYMOUS)
+        create = pb.CreateKeyRequest(client="alice", plan="gold")
+        key = pb.CreateKeyResponse.FromString(
+            await calls.call_raw(SERVICE + "CreateKey", create.SerializeToString(), ANONYMOUS)
+        ).key
+        body = await fetch_json(opened, "GET", f"{BASE}/gateway/keys")
+        (client,) = body["keys"]
+        assert (client["client"], client["plan"], len(client["keys"])) == ("alice", "gold", 1)
+        assert key not in str(body)
+        body = await fetch_json(opened, "GET", f"{BASE}/gateway/plans")
+        assert body["plans"] == [{"name": "gold", "per_minute": 1000, "services": []}]
+        assert await fetch_json(
+            opened, "GET", f"{BASE}/gateway/usage?by=hour&days=1&client=alice"
+        ) == {
+            "usage": [],
+            "more": False,
+        }
+        assert (await fetch_error(opened, "GET", f"{BASE}/gateway/usage?client=a%20b"))[0] == 400

@@ -1,0 +1,37 @@
+"""The HTTP API reports Gateway status, including ACKs of gateways connected to other members."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
+from kvstore.extensions.mesh.proxies import GatewayAck
+from tests.support.gateway_api import gateway
+from tests.support.site import site
+from tests.unit.registry.cluster import payment, register
+from tests.unit.store.node.nodes import put
+from tests.unit.store.node.on_loop import on_loop
+
+
+@on_loop
+async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -> None:
+    async with site(tmp_path, "a", "b") as opened:
+        node = (await opened.world.leader()).node
+        (other,) = (api.mesh for name, api in opened.apis.items() if name != node.config.name)
+        assert other is not None
+        process = payment(1, ttl_s=3600, service="gateway", metadata=GATEWAY_LABELS)
+        await register(node, process)
+        await put(
+            node, b"/kvstore/mesh/kubernetesgateway/shop/edge", json.dumps(gateway()).encode()
+        )
+        await opened.world.registries[node.config.name].catalog.wait_in_sync()
+
+        async def programmed(revision: int) -> str:
+            other.proxies.gateway_acks.local = lambda: [GatewayAck(str(process.name), revision, {})]
+            response = await opened.get("/api/v1/mesh/policies", member=node.config.name)
+            (resource,) = json.loads(response.text)["policies"]
+            return str(resource["status"]["conditions"][1]["status"])
+
+        assert await programmed(node.revision - 1) == "False"
+        assert await programmed(node.revision) == "True"

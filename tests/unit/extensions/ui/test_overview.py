@@ -1,0 +1,22 @@
+"""The overview shows alarms."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from kvstore.extensions.ui.overview import alarms
+from kvstore.pb import rpc_pb2
+from kvstore.store.statemachine import Member
+
+
+def test_alarm_names_its_member_if_known() -> None:
+    raised = [(0, rpc_pb2.CORRUPT), (7, rpc_pb2.NOSPACE), (10, rpc_pb2.NOSPACE)]
+    node: Any = SimpleNamespace(
+        machine=SimpleNamespace(members={7: Member(7, "n1")}), alarms=lambda: raised
+    )
+    assert [(each["member"], each["alarm"]) for each in alarms(node)] == [
+        ("unknown member", "CORRUPT"),
+        ("n1", "NOSPACE"),
+        ("a", "NOSPACE"),
+    ]

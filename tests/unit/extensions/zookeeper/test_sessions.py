@@ -1,0 +1,419 @@
+"""Tests the guarantees of ZooKeeper sessions on real members."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+
+from kvstore.extensions.zookeeper import pipeline, reads
+from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
+from kvstore.extensions.zookeeper.server import ZooKeeperServer
+from kvstore.pb import rpc_pb2
+from kvstore.store.node import features
+from kvstore.store.statemachine import CommandKind, Job, write_txn
+from kvstore.store.statemachine.znodes import (
+    Acl,
+    Create,
+    CreateMode,
+    Delete,
+    TreeView,
+    writes_payload,
+)
+from tests.support import zookeeper_frames as zk
+from tests.support.time_limits import within_s
+from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
+from tests.unit.store.node.nodes import forget_log, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_pipelined_requests_and_events_are_in_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries = Mock(wraps=writes_payload)
+    monkeypatch.setattr("kvstore.extensions.zookeeper.session.writes_payload", entries)
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        await client.call(zk.add_persistent_watch("/a"))
+        client.pipeline(
+            zk.create("/a", b"0"),
+            zk.create("/a"),
+            zk.set_data("/a", b"1"),
+            zk.get_data("/a"),
+            zk.set_data("/a", b"2"),
+            zk.PING,
+        )
+        replies = await client.receive(9)
+        assert [each.xid for each in replies] == [-1, 2, 3, -1, 4, 5, -1, 6, 7]
+        assert [each.xid for each in replies if each.error] == [3]
+        assert replies[5].buffer() == b"1"
+        assert [each.zxid for each in replies] == sorted(each.zxid for each in replies)
+        assert [len(call.args[4]) for call in entries.call_args_list] == [3, 1]
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replayed: bool
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        first, client, last = [await FakeClient(server).connect() for _ in range(3)]
+        await client.call(zk.add_persistent_watch("/", recursive=True))
+        if replayed:
+            monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
+            monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        for number, flags in enumerate((0, -1), 2):
+            first.pipeline(zk.create(f"/before{number}"))
+            client.pipeline(zk.create("/own", flags=flags))
+            last.pipeline(zk.create(f"/after{number}"))
+            received = await client.receive(3 if flags else 4)
+            assert [each.xid if each.xid > 0 else event_of(each)[1] for each in received] == [
+                f"/before{number}",
+                *([] if flags else ["/own"]),
+                number,
+                f"/after{number}",
+            ]
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        node = server.tree.node
+        client = await FakeClient(server).connect(4000)
+        await client.call(zk.create("/lock", b"", zk.EPHEMERAL))
+        write = node.write
+
+        def slow_write(*arguments: Any) -> None:
+            asyncio.get_running_loop().call_later(0.5, write, *arguments)
+
+        began = node.clock()
+        with patch.object(node, "write", slow_write):
+            client.pipeline(*[zk.set_data("/lock", b""), zk.get_data("/lock")] * 20)
+            assert not any(each.error for each in await client.receive(40))
+        done = node.clock()
+        assert done - began > 9
+
+        async def is_released() -> bool:
+            return await server.tree.read(lambda view: view.get("/lock")) is None
+
+        await until(is_released, 30)
+        assert 3.5 < node.clock() - done < within_s(7)
+
+
+@on_leaping_loop
+async def test_a_backlog_does_not_keep_a_client_that_stops_reading_alive(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect(4000)
+        client.session.pause_writing()
+        client.pipeline(*[zk.PING] * pipeline.MAX_QUEUED_REQUESTS)
+        await until(lambda: not server.tree.node.machine.leases, 30)
+        assert client.closed
+
+
+@on_leaping_loop
+async def test_pipelined_writes_survive_a_leader_change_without_gaps(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
+        client = await FakeClient(follower).connect()
+        await client.call(zk.create("/a"))
+        nodes.network.isolate(leader.tree.node.member_id)
+        for version in range(300):
+            client.pipeline(zk.set_data("/a", b"", version))
+            if version % 10 == 0:
+                await asyncio.sleep(0.1)
+        replies = await client.receive(300)
+        assert [each.stat().version for each in replies] == list(range(1, 301))
+
+
+@on_leaping_loop
+async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, first, second)):
+        old = await FakeClient(first).connect(4000)
+        await old.call(zk.create("/lock", b"", zk.EPHEMERAL))
+        nodes.network.isolate(first.tree.node.member_id)
+        began = first.tree.node.clock()
+        old.pipeline(zk.create("/late"))
+        await until(lambda: old.closed)
+        assert first.tree.node.clock() - began < 3.5
+        assert not old.frames
+
+        new = await FakeClient(second).connect(4000, old.connected)
+        assert new.connected == old.connected
+        nodes.network.cuts.clear()
+        for _ in range(5):
+            await asyncio.sleep(1.3)
+            await new.call(zk.PING)
+        assert (await new.call(zk.get_data("/lock"))).error == 0
+        assert (await new.call(zk.get_data("/late"))).error == zk.NO_NODE
+
+        # Moving closes the previous connection, and a wrong password does not.
+        wrong = old.connected._replace(password=bytes(16))
+        assert (await FakeClient(leader).connect(4000, wrong)).connected.timeout_ms == 0
+        assert not new.closed
+        await FakeClient(leader).connect(4000, old.connected)
+        await until(lambda: new.closed, 1)
+
+
+@on_leaping_loop
+async def test_expiry_deletes_ephemeral_nodes_in_one_revision(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        owner = await FakeClient(server).connect(1)
+        assert owner.connected.timeout_ms == 4000
+        watcher = await FakeClient(server).connect(10**6)
+        assert watcher.connected.timeout_ms == 40_000
+        for path in ("/x", "/y"):
+            await owner.call(zk.create(path, b"", zk.EPHEMERAL))
+            await watcher.call(zk.get_data(path, watch=True))
+        began = server.tree.node.clock()
+        x, y = await watcher.receive(2)
+        assert server.tree.node.clock() - began > 3.5
+        assert (event_of(x), event_of(y)) == ((zk.DELETED, "/x"), (zk.DELETED, "/y"))
+        assert x.zxid == y.zxid
+        assert owner.closed
+        assert (await FakeClient(server).connect(4000, owner.connected)).connected.timeout_ms == 0
+        assert server.watches.count == 0
+
+        ahead = await FakeClient(server).connect(last_zxid=10**9)
+        assert ahead.closed
+        assert not hasattr(ahead, "connected")
+
+
+@on_leaping_loop
+async def test_containers_and_ttl_nodes_are_reaped(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree = server.tree
+        await tree.write([Create(path, flags=CreateMode.CONTAINER) for path in ("/new", "/used")])
+        await tree.write([Create("/used/a"), Delete("/used/a")])
+        await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=1)])
+        await asyncio.sleep(SCAN_INTERVAL_S - 1)
+        await until(lambda: tree.read(lambda view: not (view.get("/used") or view.get("/ttl"))), 30)
+        assert await tree.read(lambda view: view.get("/new"))
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree = server.tree
+        owner, successor = [await FakeClient(server).connect(40_000) for _ in range(2)]
+        await owner.call(zk.create("/leader", b"", zk.EPHEMERAL))
+        await successor.call(zk.get_data("/leader", watch=True))
+        await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
+        with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
+            await until(lambda: endless_cleanup.called, 30)
+            revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
+            await tree.node.submit(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+            assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_events_of_a_large_commit_precede_its_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        await client.call(zk.get_children("/", watch=True))
+        monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
+        client.pipeline(zk.multi(zk.create(f"/{n}") for n in range(5)), zk.get_children("/"))
+        event, _, listing = await client.receive(3)
+        assert event_of(event) == (zk.CHILDREN_CHANGED, "/")
+        assert len(listing.texts()) == 6
+
+
+@pytest.mark.parametrize("changed", [False, True])
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_long_listing_yields_and_loses_no_event(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changed: bool
+) -> None:
+    monkeypatch.setattr(reads, "_SLICE_NAMES", 1)
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree, scan = server.tree, server.tree.scan
+
+        async def slow_scan(job: Callable[[TreeView], Job[object]]) -> object:
+            result = await scan(job)
+            if changed:
+                await tree.write([Create("/a/late")])
+            return result
+
+        client = await FakeClient(server).connect()
+        zxid = (await tree.write([Create("/a"), *[Create("/a/", flags=2)] * 5])).zxid
+        await client.call(zk.add_persistent_watch("/a/late"))
+        with monkeypatch.context() as context:
+            context.setattr(tree, "scan", slow_scan)
+            listing = await client.call(zk.get_children("/a", watch=True))
+        assert (listing.zxid, len(listing.texts()), listing.stat().pzxid) == (zxid, 5, zxid)
+        if not changed:
+            assert not client.frames
+            await tree.write([Create("/a/late")])
+        events = [event_of(each) for each in await client.receive(2)]
+        assert events == [(zk.CREATED, "/a/late"), (zk.CHILDREN_CHANGED, "/a")]
+        assert server.watches.count == 1
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_watches_are_restored_in_slices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reads, "_SLICE_PATHS", 2)
+    monkeypatch.setattr("kvstore.extensions.zookeeper.session.MAX_STEP_REQUESTS", 1)
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        zxid = (await server.tree.write([Create(path) for path in ("/a", "/b", "/c")])).zxid
+        client.pipeline(zk.set_watches(zxid, ["/a", "/b", "/c"], ["/a", "/gone"]), zk.PING)
+        assert server.watches.count <= 2
+        event, *responses = await client.receive(3)
+        assert event_of(event) == (zk.DELETED, "/gone")
+        assert [each.xid for each in responses] == [1, 2]
+        assert server.watches.count == 3
+
+
+@on_leaping_loop
+async def test_writes_that_exceed_an_entry_continue_in_the_next(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        acl = (Acl(31, "world", "anyone"), Acl(1, "digest", "u:" + "x" * 10**6))
+        await server.tree.write([Create("/a", acl=acl)])
+        client = await FakeClient(server).connect()
+        client.pipeline(*[zk.set_data("/a", b"", version) for version in range(20)])
+        assert [each.stat().version for each in await client.receive(20)] == list(range(1, 21))
+
+
+@on_leaping_loop
+async def test_a_member_with_another_prefix_does_not_report_an_expiry(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        other = ZooKeeperServer(server.tree.node, b"/other/")
+        other.start()
+        moved = await FakeClient(other).connect(resume=client.connected)
+        await other.stop()
+        assert not hasattr(moved, "connected")
+        assert "the same --zookeeper-prefix" in caplog.text
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+@on_leaping_loop
+async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
+        client = await FakeClient(follower).connect()
+        await client.call(zk.create("/a"))
+        seen = (await client.call(zk.get_data("/a", watch=True))).zxid
+        nodes.network.isolate(follower.tree.node.member_id)
+        await leader.tree.write([Delete("/a")])
+        await leader.tree.write([Create("/b")])
+        if compacted:
+            request = rpc_pb2.CompactionRequest(revision=leader.tree.revision)
+            await leader.tree.node.submit(CommandKind.COMPACT, request.SerializeToString())
+        forget_log(leader.tree.node)
+        nodes.network.cuts.clear()
+        if compacted:
+            await until(lambda: client.closed)
+            client = await FakeClient(follower).connect(resume=client.connected, last_zxid=seen)
+            client.pipeline(zk.set_watches(seen, ["/a"], []))
+        assert event_of((await client.receive(1))[0]) == (zk.DELETED, "/a")
+        assert nodes.network.snapshots
+
+
+@on_leaping_loop
+async def test_a_client_causes_no_write_before_its_login(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (nodes, (server,)):
+        client = FakeClient(server)
+        client.may_read = client.may_write = False
+        await client.connect()
+        assert (await client.call(zk.get_data("/"))).error == -102
+        assert (await client.call(zk.create("/a"))).error == -102
+        assert not nodes.by_name["a"].machine.leases
+        client.may_read = client.may_write = True
+        await client.call(struct.pack(">iii6si3s", 100, 0, 6, b"digest", 3, b"a:b"))
+        assert (await client.call(zk.create("/a", b"", zk.EPHEMERAL))).error == 0
+        assert list(nodes.by_name["a"].machine.leases) == [client.connected.session]
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_client_that_does_not_read_is_paused_and_then_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "MAX_QUEUED_REQUESTS", 4)
+    monkeypatch.setattr(pipeline, "MAX_UNREAD_EVENT_BYTES", 10)
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        client.session.pause_writing()
+        client.pipeline(*[zk.add_persistent_watch("/a")] * 4)
+        await asyncio.sleep(0.1)
+        assert client.paused
+        assert not client.frames
+        client.session.resume_writing()
+        await client.receive(4)
+        assert not client.paused
+        client.session.pause_writing()
+        await server.tree.write([Create("/a")])
+        assert client.closed
+        assert not server.connections
+        assert server.watches.count == 0
+
+
+@pytest.mark.patches
+@on_leaping_loop
+async def test_an_old_member_is_named_until_it_is_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def unsupported(*_: object) -> tuple[()]:
+        return ()
+
+    async with running(tmp_path, "old") as nodes:
+        monkeypatch.setattr(features.FeatureNegotiator, "_fetch_supported", unsupported)
+        server = ZooKeeperServer(nodes.by_name["old"], PREFIX)
+        server.start()
+        try:
+            await until(lambda: "cannot serve ZooKeeper clients yet" in caplog.text)
+            assert "member old does not report it" in caplog.text
+            assert (await FakeClient(server).connect()).closed
+            monkeypatch.undo()
+            await server.tree.ready()
+            assert not (await FakeClient(server).connect()).closed
+        finally:
+            await server.stop()
+
+
+@on_leaping_loop
+async def test_a_session_lasts_its_timeout_after_a_reconnect_or_a_request(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect(4000)
+        first = client.connected
+        for ping in (False, False, True, True):
+            if ping:
+                await asyncio.sleep(3)
+                await client.call(zk.PING)
+            client.session.connection_lost()
+            await asyncio.sleep(3.5)
+            client = await FakeClient(server).connect(4000, first)
+            assert client.connected == first
+
+
+@on_leaping_loop
+async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        await client.call(struct.pack(">ii1si", 106, 1, b"/", 1))
+        await server.tree.write(
+            [Create("/a"), Create("/a/secret", acl=(Acl(31, "ip", "10.0.0.1"),))]
+        )
+        await server.tree.write([Delete("/a/secret"), Create("/a/b")])
+        events = [event_of(each) for each in await client.receive(2)]
+        assert events == [(zk.CREATED, "/a"), (zk.CREATED, "/a/b")]
+        remove = struct.pack(">ii1si", 18, 1, b"/", 5)
+        assert [(await client.call(remove)).error for _ in range(2)] == [0, -121]
+        await server.tree.write([Delete("/a/b")])
+        assert not client.frames
