@@ -48,7 +48,8 @@ COMPILED = {
     "kvstore/extensions/consul": "body_fields change_index check_definitions check_output "
     "check_states nodes view",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
-    "kvstore/model": "consul foreign_names instances names registration times",
+    "kvstore/extensions/consul/model": "services",
+    "kvstore/model": "foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups selection service",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",

@@ -8,19 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import NamedTuple
 
-__all__ = ("COMMANDS", "SERVER", "CommandEntry")
+from kvstore.base.extension import CommandEntry, installed
 
-
-class CommandEntry(NamedTuple):
-    """A subcommand's location and summary."""
-
-    module: str
-    attribute: str
-    """Name of the click command in `module`."""
-    help: str
-    section: str
+__all__ = ("COMMANDS", "SERVER", "CommandEntry", "all_commands", "find_command")
 
 
 SERVER = "Server"
@@ -42,18 +33,6 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             _COMMANDS + "service",
             "service",
             "Register, discover, watch and drain service instances.",
-            _SERVICES,
-        ),
-        "mesh": CommandEntry(
-            _COMMANDS + "mesh",
-            "mesh",
-            "Manage the service mesh: routing, retries and authorization.",
-            _SERVICES,
-        ),
-        "gateway": CommandEntry(
-            _COMMANDS + "gateway",
-            "gateway",
-            "Run the API gateway; manage API keys and usage plans.",
             _SERVICES,
         ),
         "put": CommandEntry(_COMMANDS + "keys", "put", "Write a key.", _KEYS),
@@ -89,7 +68,10 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             _COMMANDS + "lock_elect", "elect", "Campaign in or observe a leader election.", _LEASES
         ),
         "agent": CommandEntry(
-            _COMMANDS + "agent", "agent", "Register applications without code changes.", _SERVICES
+            "kvstore.agent.commands.run",
+            "agent",
+            "Register applications without code changes.",
+            _SERVICES,
         ),
         "user": CommandEntry(_COMMANDS + "user", "user", "Manage users and access tokens.", _USERS),
         "role": CommandEntry(
@@ -109,9 +91,6 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             "endpoint",
             "Query the health, status or hash of members.",
             _CLUSTER,
-        ),
-        "doctor": CommandEntry(
-            _COMMANDS + "doctor", "doctor", "Examine a cluster and suggest remedies.", _CLUSTER
         ),
         "alarm": CommandEntry(_COMMANDS + "endpoint", "alarm", "List and disarm alarms.", _CLUSTER),
         "defrag": CommandEntry(
@@ -141,12 +120,6 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
         "make-mirror": CommandEntry(
             _COMMANDS + "mirror", "make_mirror", "Mirror keys to another cluster.", _TOOLS
         ),
-        "import-zookeeper": CommandEntry(
-            _COMMANDS + "import_zookeeper",
-            "import_zookeeper",
-            "Copy a ZooKeeper tree into the cluster.",
-            _TOOLS,
-        ),
         "version": CommandEntry(
             _COMMANDS + "about",
             "version",
@@ -158,4 +131,14 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
         ),
     }
 )
-"""Subcommands by name, in the order that --help lists them."""
+"""The core's subcommands by name, in the order that --help lists them."""
+
+
+def all_commands() -> dict[str, CommandEntry]:
+    """Returns the subcommands of the core and of the extensions."""
+    return {**COMMANDS, **{name: it for each in installed() for name, it in each.commands.items()}}
+
+
+def find_command(name: str) -> CommandEntry | None:
+    """Looks up a subcommand. One of the core's needs no extension's declaration."""
+    return COMMANDS.get(name) or all_commands().get(name)

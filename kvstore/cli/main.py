@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from kvstore.cli.abbreviations import expand
-from kvstore.cli.command_table import COMMANDS, SERVER
+from kvstore.cli.command_table import COMMANDS, SERVER, all_commands, find_command
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (
@@ -25,13 +25,13 @@ __all__ = ("LazyGroup", "cli", "main")
 
 
 class LazyGroup(click.Group):
-    """A group that imports each command from `COMMANDS` on first use."""
+    """A group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(COMMANDS)
+        return list(all_commands())
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        entry = COMMANDS.get(cmd_name)
+        entry = find_command(cmd_name)
         if entry is None:
             return None
         with importing_grpc():
@@ -49,11 +49,12 @@ class LazyGroup(click.Group):
         ignore them."""
         if (full := expand("", args[0])) in COMMANDS:
             args = [full, *args[1:]]
-        if args[0] not in COMMANDS and not ctx.resilient_parsing:
-            raise no_such_command(args[0], COMMANDS, ctx)
+        entry = find_command(args[0])
+        if entry is None and not ctx.resilient_parsing:
+            raise no_such_command(args[0], all_commands(), ctx)
         name, command, rest = super().resolve_command(ctx, args)
         explicit = command_line_globals(ctx)
-        if explicit and name is not None and COMMANDS[name].section == SERVER:
+        if explicit and entry is not None and entry.section == SERVER:
             flag = min(explicit).replace("_", "-")
             error = click.UsageError(f"--{flag} does not apply to `kvstore {name}`", ctx)
             raise with_exit_code(error, _server_usage_code())
@@ -80,7 +81,7 @@ class LazyGroup(click.Group):
         """Lists the commands by section, using only the table so that --help imports none of
         them."""
         sections: dict[str, list[tuple[str, str]]] = {}
-        for name, entry in COMMANDS.items():
+        for name, entry in all_commands().items():
             sections.setdefault(entry.section, []).append((name, entry.help))
         for section, rows in sections.items():
             with formatter.section(section):

@@ -1,4 +1,4 @@
-"""Settings for TLS, authentication and service identities, parsed from the server's flags.
+"""Settings for TLS and authentication, parsed from the server's flags.
 
 This module reads no files and imports no cryptography libraries.
 """
@@ -13,7 +13,6 @@ from typing import Protocol
 
 __all__ = (
     "TlsWrapper",
-    "IdentityConfig",
     "LoginConfig",
     "SecureDialer",
     "SelfSignedSettings",
@@ -127,15 +126,3 @@ class LoginConfig:
     token_ttl_s: float = 300.0
     """How long an unused simple token stays valid."""
     bcrypt_cost: int = 10
-
-
-@dataclass(frozen=True, slots=True)
-class IdentityConfig:
-    """Settings for service identities. They must be the same on every member."""
-
-    domain: str = "cluster.local"
-    """The trust domain. Identities start with `spiffe://DOMAIN/`."""
-    certificate_ttl_s: float = 86_400.0
-    users_authorities: tuple[str, ...] = ()
-    """The CA bundles trusted by members' listeners. These CAs must not sign service
-    certificates."""

@@ -1,31 +1,23 @@
-"""Validates the flags for authentication, workload identities and browser access."""
+"""Validates the flags for authentication and browser access."""
 
 from __future__ import annotations
 
-import re
-from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.base.go_values import format_duration, parse_duration
-from kvstore.security.settings import IdentityConfig, LoginConfig, TlsSettings
+from kvstore.base.go_values import parse_duration
+from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import METHODS
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 
 __all__ = (
     "allowed_hosts",
     "allowed_origins",
-    "build_identity_config",
     "build_login_config",
 )
 
 _JWT_OPTIONS = ("sign-method", "priv-key", "pub-key", "ttl")
 _TOKEN_TTL_S = 300.0
 _DEFAULT_COST = 10
-_MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
-"""The syntax of a SPIFFE trust domain."""
-_TTL_MIN_S: Final = 60.0
-_TTL_MAX_S: Final = 90 * 86_400.0
-"""Limits on the lifetime of workload certificates."""
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 
@@ -72,27 +64,6 @@ def _check_jwt(origin: str, options: dict[str, str]) -> float:
     ttl_s = parse_setting(f"{origin}: ttl", parse_duration, options.get("ttl", "5m"))
     reject_if(ttl_s <= 0, f"{origin}: ttl must be greater than 0")
     return ttl_s
-
-
-def build_identity_config(settings: Settings, *tls: TlsSettings | None) -> IdentityConfig:
-    """Validates the workload identity flags. Raises UsageError.
-
-    `tls` holds the settings of the server's own ports, whose CAs must not issue workload
-    certificates.
-    """
-    domain = settings.text("mesh-domain")
-    reject_if(
-        not _MESH_DOMAIN.fullmatch(domain),
-        f"{settings.origin('mesh-domain')} is {domain!r:.300}, but must be a lowercase domain name",
-    )
-    ttl_s = settings.seconds("mesh-certificate-ttl")
-    reject_if(
-        not _TTL_MIN_S <= ttl_s <= _TTL_MAX_S,
-        f"{settings.origin('mesh-certificate-ttl')} must be from {format_duration(_TTL_MIN_S)} "
-        f"to {format_duration(_TTL_MAX_S)}",
-    )
-    files = dict.fromkeys(side.authorities for side in tls if side is not None)
-    return IdentityConfig(domain, ttl_s, tuple(path for path in files if path))
 
 
 def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:

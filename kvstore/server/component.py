@@ -1,13 +1,14 @@
-"""The interface between the server process and its optional components."""
+"""What an extension's part of a running member can use, and when it runs."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
+from kvstore.base.extension import installed
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
@@ -19,27 +20,51 @@ from kvstore.store.node.node import Node
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
 
-__all__ = ("Component", "ComponentContext", "Configure")
+    from kvstore.frontends.http.context import ServerContext
+
+__all__ = ("Component", "ComponentContext", "Configure", "build_components")
 
 
-class ComponentContext(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class ComponentContext:
     """The parts of a running member that a component can use."""
 
     node: Node
     registry: Registry
     api: GrpcApi
     metrics: Metrics
-    middlewares: list[Middleware]
-    """Middlewares for the HTTP APIs, outermost first. A component may append to the list."""
-    sockets: Mapping[str, Sequence[tuple[socket.socket, ListenUrl]]] = MappingProxyType({})
-    """The bound sockets of the Consul, Eureka and ZooKeeper APIs, by flag name."""
-    tls_acceptor: Callable[[str], TlsWrapper | None] = lambda _kind: None
+    sockets: Mapping[str, Sequence[tuple[socket.socket, ListenUrl]]]
+    """The bound sockets of the extensions' listeners, by flag name."""
+    tls_acceptor: Callable[[str], TlsWrapper | None]
     """Returns the TLS acceptor for a kind of client port, or None without client TLS."""
+    trusted_cas: tuple[str, ...]
+    """The CA files against which the member verifies clients and peers."""
+    http_context: Callable[[], ServerContext]
+    """Returns what HTTP handlers need. aiohttp must already be loaded."""
+    middlewares: list[Middleware] = field(default_factory=list)
+    """Middlewares for the HTTP APIs, outermost first."""
+    while_serving: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
+    """Listeners and background work. Entered once the member has caught up and its client port is
+    open, and exited after that port has closed."""
+    on_shutdown: list[Callable[[], None]] = field(default_factory=list)
+    """Called when the shutdown begins, to close streams so that their clients fail over."""
 
 
-Component = Callable[[ComponentContext], AbstractAsyncContextManager[None]]
-"""Entered before the client ports open, and exited after they close, while the member still runs.
-Entering may raise ServerStopError."""
+Component = Callable[[ComponentContext], AbstractAsyncContextManager[None] | None]
+"""Registers RPCs and metrics and adds to the context's lists, before any client port opens. A
+context manager that it returns is exited last, while the member still runs. Raises ServerStopError.
+"""
 
 Configure = Callable[[Settings, list[str]], Component | None]
-"""Validates a component's flags and returns it, or None if it is disabled. Raises UsageError."""
+"""Validates an extension's flags and returns its component, or None if it is disabled. Adds
+warnings to the list. Raises UsageError."""
+
+
+def build_components(settings: Settings, notes: list[str]) -> tuple[Component, ...]:
+    """Returns the enabled components in startup order. Raises UsageError."""
+    components = []
+    for extension in installed():
+        flags = {flag.name for group in extension.flags.values() for flag in group}
+        if extension.component and (extension.always_on or flags & settings.explicit.keys()):
+            components.append(extension.load(extension.component)(settings, notes))
+    return tuple(filter(None, components))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
+from kvstore.base.extension import installed
 from kvstore.base.go_values import (
     BadValueError,
     format_duration,
@@ -15,15 +16,13 @@ from kvstore.base.go_values import (
     parse_list,
 )
 from kvstore.model.checks.target_policy import Network, network
-from kvstore.security.settings import IdentityConfig, LoginConfig, TlsSettings
+from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.server.access import (
     allowed_hosts,
     allowed_origins,
-    build_identity_config,
     build_login_config,
 )
-from kvstore.server.component import Component
-from kvstore.server.components import build_components
+from kvstore.server.component import Component, build_components
 from kvstore.server.dns import DnsConfig, build_dns_config
 from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
@@ -78,6 +77,8 @@ class ServerConfig:
     grpc: GrpcConfig
     dns: DnsConfig
     registry_apis: RegistryApisConfig
+    extension_urls: Mapping[str, tuple[ListenUrl, ...]]
+    """The addresses of the extensions' listeners, by flag name."""
     check_networks: tuple[Network, ...] | None
     """The networks that agentless checks may connect to, or None if they are disabled."""
     check_methods: tuple[str, ...]
@@ -85,7 +86,6 @@ class ServerConfig:
     logins: LoginConfig
     secrets_key_file: str
     """The file with the encryption keys for secrets. If empty, secrets are disabled."""
-    identities: IdentityConfig
     log: LogConfig
     host_whitelist: tuple[str, ...]
     """The allowed values of the HTTP Host header. Empty or `*` allows all."""
@@ -115,19 +115,22 @@ def build_config(settings: Settings) -> ServerConfig:
         _one_of(settings, "logger", ("zap",))
     if "transport" in settings.explicit:
         _one_of(settings, "transport", ("auto", "grpcio", "http2", "native"))
-    # Client listeners: gRPC, HTTP, DNS, and the Consul and Eureka APIs.
+    # Client listeners: gRPC, HTTP, DNS, and those of the extensions.
     client_urls = _listen_urls(settings, "listen-client-urls")
     reject_if(not client_urls, "--listen-client-urls must contain at least one URL")
     node = _node_config(settings, notes)
     peer_urls = _listen_urls(settings, "listen-peer-urls")
     explicit_http_urls = _listen_urls(settings, "listen-client-http-urls")
     metrics_urls = _listen_urls(settings, "listen-metrics-urls")
+    extension_urls = {
+        flag: _addresses(settings, flag) for each in installed() for flag in each.listeners
+    }
     registry_apis = build_registry_apis_config(settings)
     dns = build_dns_config(
         settings, registry_apis.remotes.urls if registry_apis.remotes is not None else ()
     )
     notes += unused_flag_warnings(
-        registry_apis.remotes, consul=bool(registry_apis.consul), dns=bool(dns.addresses)
+        registry_apis.remotes, consul=bool(settings.list("listen-consul")), dns=bool(dns.addresses)
     )
     urls_by_flag = {
         "listen-peer-urls": peer_urls,
@@ -135,14 +138,14 @@ def build_config(settings: Settings) -> ServerConfig:
         "listen-dns": dns.addresses,
         "listen-client-http-urls": explicit_http_urls,
         "listen-metrics-urls": metrics_urls,
-        **registry_apis.by_flag,
+        **extension_urls,
     }
     _check_distinct(urls_by_flag)
     http_urls = explicit_http_urls or default_http_urls(client_urls, urls_by_flag, node, notes)
     # Client and peer TLS, for the URLs that require it.
     client_tls = tls_for_clients(
         settings,
-        (*client_urls, *http_urls, *metrics_urls, *chain(*registry_apis.by_flag.values())),
+        (*client_urls, *http_urls, *metrics_urls, *chain(*extension_urls.values())),
         node.advertise_client_urls,
         node.data_dir,
         notes,
@@ -168,11 +171,11 @@ def build_config(settings: Settings) -> ServerConfig:
         grpc=_grpc_config(settings),
         dns=dns,
         registry_apis=registry_apis,
+        extension_urls=extension_urls,
         check_networks=_check_networks(settings),
         check_methods=_check_methods(settings, notes),
         logins=build_login_config(settings, notes),
         secrets_key_file=settings.text("secrets-key-file"),
-        identities=build_identity_config(settings, client_tls, peer_tls),
         log=_log_config(settings),
         host_whitelist=allowed_hosts(settings, notes),
         cors=origins,
@@ -185,6 +188,17 @@ def build_config(settings: Settings) -> ServerConfig:
         components=build_components(settings, notes),
         notes=tuple(notes),
     )
+
+
+def _addresses(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
+    """Parses addresses such as `127.0.0.1:8500`, `[::1]:8500` and `localhost:8500`, or URLs."""
+    urls = []
+    for text in settings.list(flag):
+        full_url = text if "://" in text else f"http://{text}"
+        url = parse_setting(settings.origin(flag), parse_listen, full_url)
+        reject_if(url in urls, f"{settings.origin(flag)} contains {text} twice")
+        urls.append(url)
+    return merge_urls(urls)
 
 
 def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:

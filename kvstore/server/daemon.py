@@ -26,8 +26,6 @@ from kvstore import __version__
 from kvstore.base.async_import import load
 from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
 from kvstore.base.metrics import Metrics
-from kvstore.extensions.mesh.ext_authz.service import QuotaService
-from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.registry.metrics import CatalogCollector
@@ -41,7 +39,7 @@ from kvstore.server.config import ServerConfig
 from kvstore.server.dns import DnsSockets, bind_dns, consul_checks
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.grpc import GrpcServer, start_grpc_server
-from kvstore.server.http import HttpServers, Listener, RegistryApiServers, serving_probes
+from kvstore.server.http import HttpServers, Listener, serving_probes
 from kvstore.server.logging import LogWriter
 from kvstore.server.registry_apis import open_datacenters
 from kvstore.server.shutdown import (
@@ -62,8 +60,6 @@ from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Middleware
-
     from kvstore.extensions.consul.federation.datacenters import Datacenters
     from kvstore.frontends.dns.server import DnsServer
     from kvstore.frontends.http.context import ServerContext
@@ -160,19 +156,17 @@ class _Server:
         self.node: Node
         """Created by `start` after the certificates have been loaded."""
         self._security: Security | None = None
-        self._vault: SecretCipher | None = None
+        self._cipher: SecretCipher | None = None
         self._api: GrpcApi | None = None
         self._registry: Registry | None = None
-        self._discovery: DiscoveryService | None = None
-        self._limits: QuotaService | None = None
         self._http: HttpServers | None = None
         self._datacenters: Datacenters | None = None
         self._dns: DnsServer | None = None
-        self._registry_apis: RegistryApiServers | None = None
         self._grpc: GrpcServer | None = None
         self._node_started = False
         self._components = contextlib.AsyncExitStack()
-        self._middlewares: list[Middleware] = []
+        self._serving = contextlib.AsyncExitStack()
+        self._on_shutdown: list[Callable[[], None]] = []
         self._exit_stack = contextlib.ExitStack()
 
     async def start(self) -> bool:
@@ -192,13 +186,13 @@ class _Server:
         http_sockets = self._bind_http()
         metrics_sockets = self._bind(config.metrics_urls, "listen-metrics-urls")
         dns_sockets = self._bind_dns()
-        registry_sockets = {
-            flag: self._bind(urls, flag) for flag, urls in config.registry_apis.by_flag.items()
+        extension_sockets = {
+            flag: self._bind(urls, flag) for flag, urls in config.extension_urls.items()
         }
         _prepare_directory(config.node.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         await self._read_certificates()
-        await self._open_vault()
+        await self._open_cipher()
         self._datacenters = await open_datacenters(
             config.registry_apis.remotes, self._metrics.registry
         )
@@ -212,7 +206,7 @@ class _Server:
             await self._start_node()
         self._node_started = True
         # A failed member no longer responds, so abort the rest of the startup if it fails.
-        opening = self._open(http_sockets, metrics_sockets, dns_sockets, registry_sockets)
+        opening = self._open(http_sockets, metrics_sockets, dns_sockets, extension_sockets)
         if not await until(opening, self.node.wait_stopped()):
             reason = await self.node.wait_stopped()
             raise ServerStopError(report_stop(reason), reason.message)
@@ -223,22 +217,31 @@ class _Server:
         http_sockets: list[Listener],
         metrics_sockets: list[Listener],
         dns_sockets: DnsSockets,
-        registry_sockets: Mapping[str, Sequence[Listener]],
+        extension_sockets: Mapping[str, Sequence[Listener]],
     ) -> bool:
         """Builds the registry and the API on top of the member, and opens the client ports."""
         config = self._config
         self._registry = Registry(self.node, config.check_networks, config.check_methods)
         self._registry.start()
-        self._api = build_api(
-            self.node, self._registry.service, config.logins, self._vault, config.identities
+        self._api = build_api(self.node, self._registry.service, config.logins, self._cipher)
+        self._metrics.registry.register(CatalogCollector(self._registry.catalog))
+        sides = filter(None, (config.client_tls, config.peer_tls))
+        context = ComponentContext(
+            self.node,
+            self._registry,
+            self._api,
+            self._metrics,
+            extension_sockets,
+            self._tls_acceptor,
+            tuple(dict.fromkeys(side.authorities for side in sides if side.authorities)),
+            partial(self._context, self._api),
+            on_shutdown=self._on_shutdown,
         )
-        self._discovery = DiscoveryService(self._registry.service, self._api)
-        self._discovery.register()
-        self._limits = QuotaService(self._registry.service, self._api)
-        self._limits.register()
-        catalog_collector = CatalogCollector(self._registry.catalog)
-        for collector in (self._limits.collector, self._discovery, catalog_collector):
-            self._metrics.registry.register(collector)
+        for component in config.components:
+            if running := component(context):
+                await self._components.enter_async_context(running)
+        if audit_log := self._api.authenticator.audit_log:
+            self._exit_stack.callback(audit_log.close)
         if config.extensive_metrics:
             self._api.table.enable_histograms()
         if not readiness.has_data(self.node):
@@ -249,21 +252,9 @@ class _Server:
             await self._api.authenticator.start()
         if config.node.initial_corrupt_check:
             await self._check_corruption()
-        middlewares = self._middlewares
-        parts = self.node, self._registry, self._api, self._metrics, middlewares
-        context = ComponentContext(*parts, registry_sockets, self._tls_acceptor)
-        for component in config.components:
-            await self._components.enter_async_context(component(context))
-        if audit_log := self._api.authenticator.audit_log:
-            self._exit_stack.callback(audit_log.close)
-        # Open the client ports: gRPC first, then DNS and HTTP.
+        # Open the client ports: gRPC first, then DNS, HTTP and those of the extensions.
         self._http = HttpServers(
-            config,
-            self.node,
-            self._metrics,
-            self._api,
-            partial(self._context, self._api),
-            middlewares,
+            config, self.node, self._metrics, self._api, context.http_context, context.middlewares
         )
         self._grpc = await start_grpc_server(
             config.grpc,
@@ -292,7 +283,8 @@ class _Server:
                 ttl_tracker.assume_all(config.dns.settings.ttl_s)
             self._registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
         self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
-        await self._open_registry_apis(registry_sockets)
+        for each in context.while_serving:
+            await self._serving.enter_async_context(each)
         await readiness.wait_for_learner(self.node)
         await self._http.wait_ready()
         # Exclude the long-lived objects created during startup from garbage collection.
@@ -306,7 +298,7 @@ class _Server:
                 "dns": [socket_address(each) for each in dns_sockets.udp],
                 **{
                     flag.removeprefix("listen-"): [socket_address(each) for each, _ in bound]
-                    for flag, bound in registry_sockets.items()
+                    for flag, bound in extension_sockets.items()
                     if bound
                 },
                 "has_leader": bool(self.node.leader_id),
@@ -339,7 +331,7 @@ class _Server:
         )
         return over_tcp(config.node, metrics, network)
 
-    async def _open_vault(self) -> None:
+    async def _open_cipher(self) -> None:
         """Loads the encryption keys for secrets, if a key file is configured."""
         path = self._config.secrets_key_file
         if not path:
@@ -348,22 +340,9 @@ class _Server:
         from kvstore.security.pem_files import BadFileError
         from kvstore.security.secret_encryption import SecretCipher
 
-        self._vault = SecretCipher(path)
+        self._cipher = SecretCipher(path)
         with _usage(BadFileError):
-            await self._vault.open()
-
-    async def _open_registry_apis(self, registry_sockets: Mapping[str, Sequence[Listener]]) -> None:
-        """Starts the Consul and Eureka APIs, if they are configured."""
-        flags = [flag for flag in ("listen-consul", "listen-eureka") if registry_sockets[flag]]
-        if not flags:
-            return
-        await load("kvstore.frontends.http.context")
-        assert self._api is not None
-        self._registry_apis = RegistryApiServers(
-            self._context(self._api), self._tls_acceptor("http"), self._middlewares
-        )
-        for flag in flags:
-            await self._registry_apis.open(flag, registry_sockets[flag])
+            await self._cipher.open()
 
     @property
     def _host(self) -> str:
@@ -388,7 +367,7 @@ class _Server:
             max_request_bytes=config.grpc.max_request_bytes,
             consul_kv_prefix=config.registry_apis.consul_kv_prefix,
             datacenters=self._datacenters,
-            mesh=api.mesh,
+            parts=api.parts,
             writing_origins=config.write_origins,
             http_writes=config.http_writes,
         )
@@ -435,8 +414,8 @@ class _Server:
         if self._registry is not None:
             # Close watches immediately, so that their clients fail over to another member.
             self._registry.service.close()
-        if self._discovery is not None:
-            self._discovery.close()
+        for callback in self._on_shutdown:
+            callback()
         if self._grpc is not None:
             # Reject the writes that still have no leader while their clients are still connected.
             reject_timer = asyncio.get_running_loop().call_later(
@@ -446,13 +425,10 @@ class _Server:
             reject_timer.cancel()
         if self._datacenters is not None:
             await self._datacenters.close()
-        if self._registry_apis is not None:
-            await self._registry_apis.stop()
+        await self._serving.aclose()
         if self._http is not None:
             self._http.cancel_requests()
         await self._components.aclose()
-        if self._limits is not None:
-            await self._limits.close()
         if self._registry is not None:
             await self._registry.stop()
         if self._node_started:

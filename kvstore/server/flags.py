@@ -1,4 +1,4 @@
-"""The table of server flags: all of etcd's, plus kvstore's extensions.
+"""The table of server flags: all of etcd's, plus kvstore's own and its extensions'.
 
 Each flag is either implemented, accepted without effect because kvstore has no such mechanism, or
 unsupported, in which case a non-default value aborts the startup. Security flags are never accepted
@@ -10,17 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
+from kvstore.base.extension import installed
 from kvstore.base.flag import Flag, FlagSupport, FlagType, ignored, implemented, unsupported
-from kvstore.extensions.audit.flags import AUDIT_FLAGS
-from kvstore.extensions.backups.flags import BACKUP_FLAGS
 from kvstore.server.feature_gates import gate_flag_table
-from kvstore.server.registry_flags import (
-    CHECK_FLAGS,
-    DNS_FLAGS,
-    MESH_FLAGS,
-    REGISTRY_API_FLAGS,
-    ZOOKEEPER_FLAGS,
-)
+from kvstore.server.registry_flags import CHECK_FLAGS, DNS_FLAGS
 from kvstore.server.security_flags import LOGIN_FLAGS, TLS_FLAGS, WEB_FLAGS
 
 __all__ = ("ETCD_PREFIX", "FLAGS", "FLAGS_BY_NAME", "GROUPS", "OWN_PREFIX", "env_name")
@@ -440,41 +433,6 @@ _OBSERVABILITY = (
         "individual requests are not timed",
         aliases=("experimental-warning-unary-request-duration",),
     ),
-    implemented(
-        "enable-distributed-tracing",
-        BOOL,
-        "false",
-        "Export OpenTelemetry spans for sampled requests. Requires `kvstore[tracing]`.",
-        aliases=("experimental-enable-distributed-tracing",),
-    ),
-    implemented(
-        "distributed-tracing-address",
-        TEXT,
-        "localhost:4317",
-        "Address (host:port) of the collector's OTLP gRPC receiver.",
-        aliases=("experimental-distributed-tracing-address",),
-    ),
-    implemented(
-        "distributed-tracing-service-name",
-        TEXT,
-        "etcd",
-        "Service name in traces.",
-        aliases=("experimental-distributed-tracing-service-name",),
-    ),
-    implemented(
-        "distributed-tracing-instance-id",
-        TEXT,
-        "",
-        "Instance ID in traces. Must be unique among members.",
-        aliases=("experimental-distributed-tracing-instance-id",),
-    ),
-    implemented(
-        "distributed-tracing-sampling-rate",
-        INT,
-        "0",
-        "Requests to sample per million, among those whose caller sent no trace context.",
-        aliases=("experimental-distributed-tracing-sampling-rate",),
-    ),
 )
 
 _SAFETY = (
@@ -534,14 +492,10 @@ GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
         "Member": _MEMBER,
         "Clustering and compaction": _CLUSTERING,
         "Security": (*TLS_FLAGS, *WEB_FLAGS, *LOGIN_FLAGS),
-        "Audit log": AUDIT_FLAGS,
         "Logging and monitoring": _OBSERVABILITY,
         "DNS": DNS_FLAGS,
-        "Consul and Eureka APIs": REGISTRY_API_FLAGS,
-        "ZooKeeper API": ZOOKEEPER_FLAGS,
-        "Workload identity": MESH_FLAGS,
         "Agentless health checks": CHECK_FLAGS,
-        "Scheduled backups": BACKUP_FLAGS,
+        **{title: flags for each in installed() for title, flags in each.flags.items()},
         "Data integrity and process control": _SAFETY,
         "Legacy feature gate flags": gate_flag_table(),
     }

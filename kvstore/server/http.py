@@ -1,4 +1,4 @@
-"""The HTTP servers of a member: startup probes, its own endpoints, and the Consul and Eureka APIs.
+"""The HTTP servers of a member: startup probes, its own endpoints, and the extensions' APIs.
 
 HTTP becomes available shortly after gRPC, because aiohttp is slow to import. The ports are already
 listening in the meantime, so early connections wait instead of being refused. The server reports
@@ -13,29 +13,31 @@ import importlib
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvstore.base.async_import import load
+from kvstore.base.extension import declared
 from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.binding import tls_wrapper
+from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
 from kvstore.server.urls import ListenUrl
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Middleware
+    from aiohttp.typedefs import Handler, Middleware
     from aiohttp.web import Request
 
-    from kvstore.extensions.ui.mount import WebUiMount
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
     from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
 
 __all__ = (
-    "RegistryApiServers",
+    "Routes",
+    "serving_api",
     "HttpServers",
     "serving_probes",
 )
@@ -46,13 +48,19 @@ Listener = tuple[socket.socket, ListenUrl]
 _LOG = logging.getLogger(__name__)
 _WAITING_BYTES_MAX = 64 * 1024
 """The maximum bytes buffered for an early connection before reading is paused."""
-_REGISTRY_APPS: Final = {
-    "listen-consul": "kvstore.extensions.consul.app",
-    "listen-eureka": "kvstore.extensions.eureka.app",
-}
-"""The module that implements the API of each flag, in a `make_app` function."""
 _QUICK_START_S: Final = 1.0
 """The startup probe server runs only if the startup takes longer than this."""
+
+
+class Routes(Protocol):
+    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`."""
+
+    @property
+    def handlers(self) -> Sequence[tuple[str, Handler]]:
+        """(path, handler) pairs, for all HTTP methods."""
+
+    def stop(self) -> None:
+        """Ends the requests in flight, and rejects new ones that need the member."""
 
 
 class HttpServers:
@@ -75,8 +83,7 @@ class HttpServers:
         self._metrics = metrics
         self._api = api
         self._servers: list[HttpServer] = []
-        self._json: EtcdJsonApi | None = None
-        self._ui: WebUiMount | None = None
+        self._routes: list[Routes] = []
         self._connect: Callable[[], asyncio.Protocol] | None = None
         self._waiting: list[_EarlyConnection] = []
         self._opening: asyncio.Task[None] | None = None
@@ -120,9 +127,9 @@ class HttpServers:
         context = self._context()
         if self._config.json_api:
             await load("kvstore.frontends.etcd_json.api")
-            self._json = self._make_json(context)
-        await load("kvstore.extensions.ui.mount")
-        main_server, metrics_server = self._make(context)
+            self._routes.append(self._make_json(context))
+        self._routes += [each(context) for each in await asyncio.to_thread(declared, "routes")]
+        main_server, metrics_server = self._make()
         self._servers = [main_server, metrics_server]
         self._connect = await main_server.prepare()
         for waiting in self._waiting:
@@ -153,9 +160,8 @@ class HttpServers:
             check_origin,
         )
 
-    def _make(self, context: ServerContext) -> tuple[HttpServer, HttpServer]:
+    def _make(self) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
-        from kvstore.extensions.ui.mount import WebUiMount
         from kvstore.frontends.http.app import make_app
         from kvstore.frontends.http.collectors import (
             HealthCollector,
@@ -177,8 +183,7 @@ class HttpServers:
             metrics.registry.register(collector)
         request_s = 5.0 + 2 * config.node.election_ms / 1000
         checks = HealthChecks(self._node, metrics, request_s)
-        self._ui = WebUiMount(context)
-        extra_handlers = (*(() if self._json is None else self._json.handlers), *self._ui.handlers)
+        extra_handlers = [handler for each in self._routes for handler in each.handlers]
         main_server, metrics_server = (
             HttpServer(
                 make_app(
@@ -199,10 +204,8 @@ class HttpServers:
 
     def cancel_requests(self) -> None:
         """Cancels in-flight API requests and rejects new ones. Other endpoints keep responding."""
-        if self._json is not None:
-            self._json.stop()
-        if self._ui is not None:
-            self._ui.stop()
+        for each in self._routes:
+            each.stop()
 
     async def stop(self) -> None:
         """Closes all servers and connections."""
@@ -268,33 +271,25 @@ class _EarlyConnection(asyncio.Protocol):
             self._transport.abort()
 
 
-class RegistryApiServers:
-    """The HTTP servers of the Consul and Eureka APIs. Only configured APIs are imported."""
+@contextlib.asynccontextmanager
+async def serving_api(context: ComponentContext, name: str, module: str) -> AsyncIterator[None]:
+    """Serves the application that `make_app` in `module` returns, on the sockets of --listen-NAME.
 
-    def __init__(
-        self, context: ServerContext, tls: TlsWrapper | None, middlewares: Sequence[Middleware] = ()
-    ) -> None:
-        self._context = context
-        self._middlewares = middlewares
-        self._tls = tls
-        self._servers: list[HttpServer] = []
+    On exit, it responds to pending blocking queries.
+    """
+    await load("kvstore.frontends.http.server")
+    await load("kvstore.frontends.http.context")
+    await load(module)
+    from kvstore.frontends.http.server import HttpServer
 
-    async def open(self, flag: str, bound: Sequence[Listener]) -> None:
-        """Serves the API that belongs to `flag` on the given sockets."""
-        await load("kvstore.frontends.http.server")
-        await load(_REGISTRY_APPS[flag])
-        from kvstore.frontends.http.server import HttpServer
-
-        app = importlib.import_module(_REGISTRY_APPS[flag]).make_app(self._context)
-        server = HttpServer(app, flag.removeprefix("listen-"), self._middlewares)
-        self._servers.append(server)
+    app = importlib.import_module(module).make_app(context.http_context())
+    server = HttpServer(app, name, context.middlewares)
+    try:
         await server.prepare()
-        await _serve(server, bound, self._tls)
-
-    async def stop(self) -> None:
-        """Closes the servers, after responding to pending blocking queries."""
-        for server in self._servers:
-            await server.stop()
+        await _serve(server, context.sockets[f"listen-{name}"], context.tls_acceptor("http"))
+        yield
+    finally:
+        await server.stop()
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ from kvstore.base.async_import import load
 from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, parse_setting, reject_if
-from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
+from kvstore.server.urls import check_advertised
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -37,24 +37,12 @@ _FAILOVER: Final = "failover-datacenters"
 
 @dataclass(frozen=True, slots=True)
 class RegistryApisConfig:
-    """The listen addresses of the Consul, Eureka and ZooKeeper APIs, and related settings."""
+    """The settings that the Consul API and DNS share."""
 
-    consul: tuple[ListenUrl, ...]
-    eureka: tuple[ListenUrl, ...]
     datacenter: str
     consul_kv_prefix: str
     remotes: DatacentersSettings | None
     """The remote datacenters, or None."""
-    zookeeper: tuple[ListenUrl, ...] = ()
-
-    @property
-    def by_flag(self) -> dict[str, tuple[ListenUrl, ...]]:
-        """The listen addresses by flag name."""
-        return {
-            "listen-consul": self.consul,
-            "listen-eureka": self.eureka,
-            "listen-zookeeper": self.zookeeper,
-        }
 
 
 def build_registry_apis_config(settings: Settings) -> RegistryApisConfig:
@@ -71,25 +59,7 @@ def build_registry_apis_config(settings: Settings) -> RegistryApisConfig:
         f"{settings.origin('consul-kv-prefix')} is {prefix!r:.100}, which overlaps the reserved "
         f"prefix {_RESERVED_PREFIX}; choose another prefix, such as /consul/kv/",
     )
-    return RegistryApisConfig(
-        _addresses(settings, "listen-consul"),
-        _addresses(settings, "listen-eureka"),
-        datacenter,
-        prefix,
-        build_datacenters(settings, datacenter),
-        _addresses(settings, "listen-zookeeper"),
-    )
-
-
-def _addresses(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
-    """Parses addresses such as `127.0.0.1:8500`, `[::1]:8500` and `localhost:8500`, or URLs."""
-    urls = []
-    for text in settings.list(flag):
-        full_url = text if "://" in text else f"http://{text}"
-        url = parse_setting(settings.origin(flag), parse_listen, full_url)
-        reject_if(url in urls, f"{settings.origin(flag)} contains {text} twice")
-        urls.append(url)
-    return merge_urls(urls)
+    return RegistryApisConfig(datacenter, prefix, build_datacenters(settings, datacenter))
 
 
 def build_datacenters(settings: Settings, own: str) -> DatacentersSettings | None:

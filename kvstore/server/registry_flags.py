@@ -1,16 +1,10 @@
-"""The flags for DNS, Consul, Eureka, ZooKeeper, the mesh and health checks (not in etcd)."""
+"""The flags for DNS and health checks (not in etcd)."""
 
 from __future__ import annotations
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
-__all__ = (
-    "CHECK_FLAGS",
-    "DNS_FLAGS",
-    "MESH_FLAGS",
-    "REGISTRY_API_FLAGS",
-    "ZOOKEEPER_FLAGS",
-)
+__all__ = ("CHECK_FLAGS", "DNS_FLAGS")
 
 TEXT, BOOL = FlagType.TEXT, FlagType.BOOL
 DURATION, LIST = FlagType.DURATION, FlagType.LIST
@@ -45,6 +39,13 @@ DNS_FLAGS: tuple[Flag, ...] = (
         is_extension=True,
     ),
     implemented(
+        "datacenter",
+        TEXT,
+        "dc1",
+        "Datacenter name of this cluster.",
+        is_extension=True,
+    ),
+    implemented(
         "dns-consul-datacenter",
         TEXT,
         "",
@@ -75,140 +76,6 @@ DNS_FLAGS: tuple[Flag, ...] = (
         is_extension=True,
     ),
 )
-
-REGISTRY_API_FLAGS: tuple[Flag, ...] = (
-    implemented(
-        "listen-consul",
-        LIST,
-        "",
-        "Addresses on which to serve the Consul HTTP API, such as 127.0.0.1:8500 or "
-        "https://127.0.0.1:8501.",
-        is_extension=True,
-    ),
-    implemented(
-        "listen-eureka",
-        LIST,
-        "",
-        "Addresses on which to serve the Eureka REST API, such as 127.0.0.1:8761 or "
-        "https://127.0.0.1:8762.",
-        is_extension=True,
-    ),
-    implemented(
-        "consul-kv-prefix",
-        TEXT,
-        "/consul/kv/",
-        "Prefix under which Consul keys are stored in the etcd keyspace. By default, the key "
-        "`a/b` is stored as `/consul/kv/a/b`.",
-        is_extension=True,
-    ),
-    implemented(
-        "datacenter",
-        TEXT,
-        "dc1",
-        "Datacenter name of this cluster.",
-        is_extension=True,
-    ),
-    implemented(
-        "remote-datacenter",
-        LIST,
-        "",
-        "Consul API URLs of remote datacenters, such as dc2=https://consul.dc2.example:8501. "
-        "Multiple URLs for one datacenter are tried in order.",
-        is_extension=True,
-    ),
-    implemented(
-        "remote-datacenter-ca-file",
-        TEXT,
-        "",
-        "CA bundle for verifying remote datacenters (default: the system's CAs).",
-        is_extension=True,
-    ),
-    implemented(
-        "remote-datacenter-token-file",
-        LIST,
-        "",
-        "Token files that DNS uses to query remote datacenters, such as "
-        "dc2=/etc/kvstore/dc2.token.",
-        is_extension=True,
-    ),
-    implemented(
-        "failover-datacenters",
-        LIST,
-        "",
-        "Datacenters to try, in order, when a service queried over DNS has no healthy local "
-        "instance. `nearest` tries all of them by distance.",
-        is_extension=True,
-    ),
-)
-
-
-ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
-    implemented(
-        "listen-zookeeper",
-        LIST,
-        "",
-        "Addresses on which to serve ZooKeeper clients, such as 127.0.0.1:2181, or "
-        "https://127.0.0.1:2281 for TLS.",
-        is_extension=True,
-    ),
-    implemented(
-        "zookeeper-prefix",
-        TEXT,
-        "/zookeeper/",
-        "Prefix under which ZooKeeper nodes and sessions are stored in the etcd keyspace. Use the "
-        "same value on all members.",
-        is_extension=True,
-    ),
-    implemented(
-        "zookeeper-services-path",
-        TEXT,
-        "/services",
-        "ZooKeeper path under which Curator and Spring Cloud register service instances. If "
-        "empty, ZooKeeper clients and the registry share no instances.",
-        is_extension=True,
-    ),
-    implemented(
-        "zookeeper-user",
-        TEXT,
-        "",
-        "User for ZooKeeper clients that have no login or client certificate. By default, such "
-        "clients are denied while authentication is enabled.",
-        is_extension=True,
-    ),
-    implemented(
-        "zookeeper-min-session-timeout",
-        DURATION,
-        "4s",
-        "Shortest session timeout that a ZooKeeper client can negotiate.",
-        is_extension=True,
-    ),
-    implemented(
-        "zookeeper-max-session-timeout",
-        DURATION,
-        "40s",
-        "Longest session timeout that a ZooKeeper client can negotiate.",
-        is_extension=True,
-    ),
-)
-
-MESH_FLAGS: tuple[Flag, ...] = (
-    implemented(
-        "mesh-domain",
-        TEXT,
-        "cluster.local",
-        "Trust domain of the mesh. Identities are spiffe://<domain>/ns/<namespace>/sa/<service>, "
-        "and host names are <service>.<namespace>.svc.<domain>.",
-        is_extension=True,
-    ),
-    implemented(
-        "mesh-certificate-ttl",
-        DURATION,
-        "24h",
-        "Lifetime of workload certificates. They are renewed after half of it.",
-        is_extension=True,
-    ),
-)
-
 
 CHECK_FLAGS = (
     implemented(

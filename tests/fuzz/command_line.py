@@ -15,7 +15,7 @@ from unittest.mock import patch
 import click
 from click.testing import CliRunner
 
-from kvstore.cli.command_table import COMMANDS
+from kvstore.cli.command_table import all_commands
 from kvstore.cli.commands.txn import parse_compare, parse_operation, split_words
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
@@ -94,7 +94,9 @@ def _parse_only(argv: list[str]) -> None:
         stack.enter_context(patch("sys.stdout", io.StringIO()))
         try:
             context = stack.enter_context(cli.make_context("kvstore", list(argv)))
-            names = [name for name in (*context._protected_args, *context.args) if name in COMMANDS]
+            names = [
+                name for name in (*context._protected_args, *context.args) if name in all_commands()
+            ]
             if not names:
                 raise RejectedError("no command")
             command = cli.get_command(context, names[0])
@@ -154,7 +156,7 @@ _COMMAND_WORDS = (
         b"1e9",
         b"\x00",
     ),
-    *(f"\n{name}".encode() for name in COMMANDS),
+    *(f"\n{name}".encode() for name in all_commands()),
 )
 
 

@@ -22,7 +22,6 @@ from kvstore.frontends.grpc.call import (
     UnaryMethod,
 )
 from kvstore.frontends.grpc.encoding import length_delimited
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.grpc.services.secrets import PREFIX
 from kvstore.pb import (
     health_pb2,
@@ -42,6 +41,7 @@ from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from tests.fuzz.protobuf import WORDS, repairer
 from tests.fuzz.registry import Feed, Target
 from tests.fuzz.sockets import settle
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
 
 __all__ = ("TARGETS", "nested", "request_class", "requests", "serve")

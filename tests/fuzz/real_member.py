@@ -15,7 +15,6 @@ from prometheus_client import generate_latest
 from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import MethodTable
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.http.collectors import HealthCollector, NodeCollector
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.pb import rpc_pb2
@@ -25,6 +24,7 @@ from tests.fuzz.grpc_methods import TARGETS as METHODS
 from tests.fuzz.grpc_methods import requests, serve
 from tests.fuzz.protobuf import WORDS
 from tests.fuzz.registry import Feed, RejectedError, Target
+from tests.support.apis import build_api
 from tests.unit.store.node.nodes import Nodes
 
 __all__ = ("TARGETS",)

@@ -30,7 +30,6 @@ from kvstore.frontends.grpc.address import ListenError, _split
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import length_delimited
 from kvstore.frontends.grpc.limits import TXN_INLINE_BYTES, TXN_LEVELS_MAX
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.grpc.txn_depth import nesting_depth
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
@@ -62,6 +61,7 @@ from kvstore.store.storage.wal_format import HEADER_BYTES, HEADER_MAGIC, decode_
 from raft.errors import WireError
 from raft.messages import from_wire
 from raft.types import Entry, EntryKind
+from tests.support.apis import build_api
 from tests.support.memory_store import MemoryStore
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.store.storage.fake_disk import FakeDisk

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.base.metrics import Metrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.call import MethodTable
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.registry.registry import Registry
 from kvstore.server.shutdown import until
 from kvstore.store.node.config import NodeConfig
@@ -45,6 +44,7 @@ from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
 from tests.sim.tracking.internals import durable_log, fingerprint
 from tests.sim.world import SECOND, World
+from tests.support.apis import build_api
 
 if TYPE_CHECKING:
     from tests.sim.network import SimNetwork

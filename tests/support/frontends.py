@@ -17,12 +17,13 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
 from kvstore.security.settings import LoginConfig
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = ("HttpResponse", "Frontends", "http_frontends")

@@ -14,9 +14,11 @@ from kvstore.cli.main import cli
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.extensions.mesh.services.mesh import MeshComponents
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.model.names import ServiceName
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import LoopThread, transport
 from tests.unit.registry.cluster import payment, register, registry_cluster
 
@@ -49,8 +51,7 @@ class MemberThread:
         def here(service: ServiceName | None) -> Sequence[Proxy]:
             return proxies if service is None or service.service == called else ()
 
-        assert self.api.mesh is not None
-        self.api.mesh.proxies.local = here
+        self.api.parts.get(MeshComponents).proxies.local = here
 
     def type(self, command: str, stdin: str = "") -> Result:
         """Runs a CLI command, given without the leading `kvstore`, and returns its result."""

@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from kvstore.base.faults import CHOICES, POINTS
+from kvstore.cli.command_table import all_commands
 from kvstore.extensions.mesh.proxyless.bootstrap import XdsServer, bootstrap
 from tests.support.servers import free_ports
 from tests.support.time_limits import within_s
@@ -308,10 +309,9 @@ def test_flags_exist(path: Path) -> None:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_commands_exist(path: Path) -> None:
-    table = text_of(ROOT / "kvstore" / "cli" / "command_table.py")
     text = "\n".join([*spans(path), *(blocks(path).split("\n"))])
     named = re.findall(r"^(?:\$ )?kvstore (?:--\S+ )*([a-z][a-z-]*)", text, re.MULTILINE)
-    missing = {command for command in named if f'"{command}"' not in table}
+    missing = set(named) - all_commands().keys()
     assert not missing, f"{path.relative_to(ROOT)}: {sorted(missing)}"
 
 

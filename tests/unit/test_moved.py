@@ -137,7 +137,7 @@ def test_placeholder_of_an_old_path_forwards_to_the_current_module(monkeypatch):
     placeholder = module_from_spec(spec)
     spec.loader.exec_module(placeholder)
     assert placeholder.Place is current.Place
-    assert placeholder.__all__ is current.__all__
+    assert placeholder.annotations is current.annotations
 
 
 def test_unknown_module_and_name_raise():

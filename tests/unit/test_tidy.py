@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.extension import installed
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # The project packages that each package may import, in addition to itself and `BASE_PACKAGES`.
@@ -21,13 +23,7 @@ STORE = {
     f"kvstore.store.{name}"
     for name in ("storage", "statemachine", "backup", "watch", "node", "peers")
 }
-BELOW_FRONTENDS = {
-    "kvstore.model",
-    "kvstore.security",
-    "kvstore.extensions.mesh",
-    "kvstore.registry",
-}
-BELOW_FRONTENDS |= {"kvstore.store.node", "kvstore.extensions.audit"}
+BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.registry", "kvstore.store.node"}
 PACKAGES: dict[str, set[str]] = {
     "raft": set(),
     "kvstore.errors": set(),
@@ -35,59 +31,37 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.base": set(),
     "kvstore.model": set(),
     "kvstore.security": set(),
-    "kvstore.extensions.audit": {"kvstore.model"},
     "kvstore.store.storage": {"raft"},
     "kvstore.store.statemachine": {"raft", "kvstore.store.storage"},
     "kvstore.store.backup": {"kvstore.store.statemachine", "kvstore.store.storage"},
     "kvstore.store.watch": {"kvstore.store.statemachine"},
     "kvstore.store.node": {"raft"} | STORE - {"kvstore.store.peers"},
     "kvstore.store.peers": {"raft", "kvstore.security"} | STORE,
-    "kvstore.extensions.backups": {"kvstore.security"} | STORE - {"kvstore.store.peers"},
-    "kvstore.registry": {
-        "kvstore.extensions.audit",
-        "kvstore.model",
-        "kvstore.store.statemachine",
-        "kvstore.store.node",
-    },
-    "kvstore.extensions.mesh": {"kvstore.model"},
-    "kvstore.extensions.consul.federation": {"kvstore.security"},
+    "kvstore.registry": {"kvstore.model", "kvstore.store.statemachine", "kvstore.store.node"},
     "kvstore.frontends.grpc": BELOW_FRONTENDS,
-    "kvstore.frontends.http": {
-        *BELOW_FRONTENDS,
-        "kvstore.frontends.grpc",
-        "kvstore.extensions.consul.federation",
-    },
+    "kvstore.frontends.http": {*BELOW_FRONTENDS, "kvstore.frontends.grpc"},
     "kvstore.client": {"kvstore.model"},
     "kvstore.integrations": {"kvstore.model", "kvstore.client"},
-    "kvstore.agent": {
-        "kvstore.model",
-        "kvstore.security",
-        "kvstore.extensions.mesh",
-        "kvstore.client",
-    },
-    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.extensions.backups", "kvstore.frontends"},
+    "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.client"},
+    "kvstore.agent.commands": {"kvstore.model", "kvstore.client", "kvstore.agent", "kvstore.cli"},
+    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.frontends"},
     "kvstore.testing": {"kvstore.client", "kvstore.server"},
     "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
     | {"kvstore.frontends", "kvstore.client", "kvstore.agent", "kvstore.server"}
     # The CLI inspects the data files of stopped members.
-    | {"kvstore.store.storage", "kvstore.extensions.backups"},
+    | {"kvstore.store.storage"},
 }
-SHARED_FRONTENDS = {
-    "kvstore.frontends.grpc",
-    "kvstore.frontends.http",
-    "kvstore.extensions.consul.federation",
-}
-"""The packages that all front ends may import. The other front ends are independent of each
-other."""
-for frontend in ("consul", "dns", "eureka", "etcd_json", "ui", "xds"):
-    PACKAGES[f"kvstore.frontends.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
-PACKAGES["kvstore.extensions.ui"] |= {"kvstore.extensions.backups"}
-PACKAGES["kvstore.extensions.mesh.ext_authz"] = (
-    BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.statemachine"}
-)
-PACKAGES["kvstore.extensions.zookeeper"] = PACKAGES["kvstore.extensions.mesh.ext_authz"] | {
-    "kvstore.store.watch"
-}
+for frontend in ("dns", "etcd_json"):
+    PACKAGES[f"kvstore.frontends.{frontend}"] = {
+        *BELOW_FRONTENDS,
+        "kvstore.frontends.grpc",
+        "kvstore.frontends.http",
+    }
+# An extension may import the core and the extensions that it declares. Nothing else imports one.
+BELOW_EXTENSIONS = set(PACKAGES) - {"raft", "kvstore.testing", "kvstore.integrations"}
+for extension in installed():
+    required = {f"kvstore.extensions.{name}" for name in extension.requires}
+    PACKAGES[extension.package] = BELOW_EXTENSIONS | required
 FUNCTION_LINES_MAX = 100
 
 
@@ -197,8 +171,8 @@ def test_request_bodies_are_read_in_one_module() -> None:
     """That module, `bodies`, enforces size limits and decompresses in time slices."""
     read = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
-        for path in sources("kvstore/frontends")
-        if path.name != "bodies.py" and "grpc" not in path.parts
+        for path in sources("kvstore/frontends", "kvstore/extensions")
+        if path.name != "bodies.py" and not {"grpc", "services", "agent"} & set(path.parts)
         for node in ast.walk(tree_of(path))
         if isinstance(node, ast.Attribute)
         and node.attr in BODIES
@@ -209,7 +183,8 @@ def test_request_bodies_are_read_in_one_module() -> None:
 
 def test_no_import_cycles_between_packages() -> None:
     def top(name: str) -> str:
-        return ".".join(name.split(".")[:2])
+        is_separate = name.startswith(("kvstore.extensions.", "kvstore.agent.commands"))
+        return name if is_separate else ".".join(name.split(".")[:2])
 
     below: dict[str, set[str]] = {}
     for package, others in PACKAGES.items():
@@ -235,6 +210,8 @@ def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("kvstore.client.kv", "kvstore.store.node.node")
     assert not allowed("kvstore.cli.main", "kvstore.store.node.node")
     assert allowed("kvstore.store.node.node", "raft.node")
+    assert not allowed("kvstore.server.daemon", "kvstore.extensions.mesh.component")
+    assert not allowed("kvstore.extensions.eureka.app", "kvstore.extensions.consul.app")
 
 
 def test_modules_have_a_docstring() -> None:
@@ -243,7 +220,9 @@ def test_modules_have_a_docstring() -> None:
 
 
 def test_all_lists_exactly_the_public_names() -> None:
-    for path in sources("raft", "kvstore"):
+    """Internal modules need `__all__` only to export what they import."""
+    libraries = sources("raft", "kvstore/client", "kvstore/integrations", "kvstore/testing")
+    for path in (*libraries, ROOT / "kvstore/errors.py"):
         check_public_names(path, tree_of(path))
 
 
@@ -303,31 +282,16 @@ def test_functions_have_limited_length() -> None:
 
 
 PURE = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/extensions/mesh")
+MESH_WITH_IO = {"agent", "cli", "component.py", "ext_authz", "services", "ui", "xds"}
 PURE_MODULES = {
-    "kvstore/model": (
-        "consul",
-        "eureka",
-        "gateway_hostnames",
-        "instances",
-        "limits",
-        "names",
-        "prepared_queries",
-        "times",
-        "foreign_names",
-    ),
-    "kvstore/model/checks": ("limits", "spec", "thresholds"),
-    "kvstore/registry": ("lifecycle", "liveness", "self_preservation"),
-    "kvstore/frontends/dns": ("answers", "cache", "limits", "records", "settings", "wire"),
-    "kvstore/extensions/zookeeper": ("jute", "messages"),
-    "kvstore/extensions/consul": (
-        "body_fields",
-        "check_definitions",
-        "check_states",
-        "filtering",
-        "limits",
-        "nodes",
-        "rows",
-    ),
+    "kvstore/model": "gateway_hostnames instances limits names times foreign_names",
+    "kvstore/model/checks": "limits spec thresholds",
+    "kvstore/registry": "lifecycle liveness self_preservation",
+    "kvstore/frontends/dns": "answers cache limits records settings wire",
+    "kvstore/extensions/zookeeper": "jute messages",
+    "kvstore/extensions/eureka": "model",
+    "kvstore/extensions/consul": "body_fields check_definitions check_states filtering limits "
+    "nodes rows model/services model/prepared_queries",
 }
 IMPURE_IMPORTS = {"time", "random", "secrets", "uuid", "asyncio", "threading", "socket", "datetime"}
 CALENDAR_ONLY = ROOT / "kvstore/model/times.py"
@@ -338,11 +302,12 @@ def test_pure_packages_import_no_clock_randomness_or_io() -> None:
     named = [
         ROOT / directory / f"{name}.py"
         for directory, names in PURE_MODULES.items()
-        for name in names
+        for name in names.split()
     ]
+    whole = [it for it in sources(*PURE) if not MESH_WITH_IO & set(it.relative_to(ROOT).parts)]
     wrong = [
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
-        for path in (*sources(*PURE), *named)
+        for path in (*whole, *named)
         for line, name in imports_of(path)
         if name.split(".")[0] in IMPURE_IMPORTS
         and (path, name.split(".")[0]) != (CALENDAR_ONLY, "datetime")

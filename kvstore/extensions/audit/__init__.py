@@ -1,1 +1,14 @@
-"""The audit log: its events, filters and file. The front ends decide what to record."""
+"""The audit log (--audit-log): a file with one JSON line for each change, login and denial.
+
+`log` filters and queues the events, and `writer` writes them in a thread. `rpcs` and
+`http_requests` create them by the rules of each API.
+"""
+
+from kvstore.base.extension import Extension
+from kvstore.extensions.audit.flags import AUDIT_FLAGS
+
+EXTENSION = Extension(
+    __name__,
+    flags={"Audit log": AUDIT_FLAGS},
+    component="component:configure_audit",
+)

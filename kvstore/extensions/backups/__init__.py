@@ -17,3 +17,13 @@ Scheduled backups:
 - `job`, `job_process`: the subprocess that accesses the destination
 - `retention`: the rule that picks the backups to delete
 """
+
+from kvstore.base.extension import Extension
+from kvstore.extensions.backups.flags import BACKUP_FLAGS
+
+EXTENSION = Extension(
+    __name__,
+    requires=("doctor",),
+    flags={"Scheduled backups": BACKUP_FLAGS},
+    component="component:configure_backups",
+)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
 from os.path import abspath
 from pathlib import Path
 
 from kvstore.extensions.backups.flags import BACKUP_FLAGS
+from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 
@@ -23,6 +23,7 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
             )
         return None
     from kvstore.extensions.backups.job import BackupJobs, BackupSettings
+    from kvstore.extensions.backups.mark_recorder import recording_marks
     from kvstore.extensions.backups.scheduler import Scheduler
 
     backups = BackupSettings(
@@ -48,12 +49,13 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
         )
     _check_destination(settings)
 
-    def component(context: ComponentContext) -> AbstractAsyncContextManager[None]:
+    def component(context: ComponentContext) -> None:
         jobs = BackupJobs(context.node, backups)
-        context.api.diagnostics.check_backup = jobs.check
+        if diagnostics := context.api.parts.get(DiagnosticsService):
+            diagnostics.check_backup = jobs.check
         scheduler = Scheduler(context.node, jobs, backups.interval_s)
         context.metrics.registry.register(scheduler)
-        return scheduler.running()
+        context.while_serving.extend((recording_marks(context.node), scheduler.running()))
 
     return component
 

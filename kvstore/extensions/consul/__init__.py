@@ -1,1 +1,17 @@
-"""Consul-compatible HTTP API."""
+"""Consul's HTTP API (--listen-consul), on top of the registry and the store.
+
+Start with the routes in `app`, and with `view`, which presents the catalog as Consul's nodes,
+services and checks. `model` defines how Consul's records are stored. `federation` queries other
+datacenters, and `dns` adds them and prepared queries to the DNS server. `importer` and
+`config_files` read an existing Consul deployment.
+"""
+
+from kvstore.base.extension import Extension
+from kvstore.extensions.consul.flags import CONSUL_FLAGS
+
+EXTENSION = Extension(
+    __name__,
+    flags={"Consul API and remote datacenters": CONSUL_FLAGS},
+    listeners=("listen-consul",),
+    component="component:configure_consul",
+)

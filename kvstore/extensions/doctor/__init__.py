@@ -1,1 +1,19 @@
-"""`kvstore doctor`: `collection` gathers `observations`, and pure `checks` evaluate them."""
+"""`kvstore doctor` examines a cluster and suggests remedies.
+
+`collection` gathers `observations`, and pure `checks` evaluate them. Each member describes itself
+through the Diagnostics RPC in `service`.
+"""
+
+from kvstore.base.extension import CommandEntry, Extension
+
+EXTENSION = Extension(
+    __name__,
+    component="component:configure",
+    always_on=True,
+    rpcs={"kvstore.diagnostics.v1.Diagnostics": {"admin": "Report"}},
+    commands={
+        "doctor": CommandEntry(
+            f"{__name__}.command", "doctor", "Examine a cluster and suggest remedies.", "Cluster"
+        )
+    },
+)

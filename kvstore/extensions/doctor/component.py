@@ -1,12 +1,11 @@
-"""Passes the server flags, without secrets, to the Diagnostics service."""
+"""Registers the Diagnostics service, and passes it the server flags without secrets."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Final
 
 from kvstore.base.sanitize import without_credentials
+from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings
 
@@ -43,9 +42,10 @@ def redacted_flags(settings: Settings) -> dict[str, str]:
 def configure(settings: Settings, _notes: list[str]) -> Component:
     """Returns the component, which is always enabled."""
 
-    @asynccontextmanager
-    async def component(context: ComponentContext) -> AsyncIterator[None]:
-        context.api.diagnostics.flags = redacted_flags(settings)
-        yield
+    def component(context: ComponentContext) -> None:
+        api = context.api
+        service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
+        service.flags = redacted_flags(settings)
+        service.register(api.table)
 
     return component

@@ -34,7 +34,7 @@ class DiagnosticsService(GrpcService):
         super().__init__(node, interceptors)
         self._table = table
         self.flags: Mapping[str, str] = {}
-        """The redacted server flags, which the daemon sets."""
+        """The redacted server flags."""
         self.check_backup: Callable[[float], Awaitable[dict[str, Any]]] | None = None
         """Returns the fields of a `BackupCheck`. Set if backups are scheduled."""
 

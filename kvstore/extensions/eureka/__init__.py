@@ -1,1 +1,15 @@
-"""Eureka-compatible REST API."""
+"""Eureka's REST API (--listen-eureka), on top of the registry.
+
+Start with the routes in `app`. `model` converts between Eureka's records and instances, and
+`importer` reads an existing Eureka server.
+"""
+
+from kvstore.base.extension import Extension
+from kvstore.extensions.eureka.flags import EUREKA_FLAGS
+
+EXTENSION = Extension(
+    __name__,
+    flags={"Eureka API": EUREKA_FLAGS},
+    listeners=("listen-eureka",),
+    component="component:configure_eureka",
+)

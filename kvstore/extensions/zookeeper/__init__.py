@@ -1,1 +1,25 @@
-"""The ZooKeeper client protocol (--listen-zookeeper)."""
+"""ZooKeeper's client protocol (--listen-zookeeper).
+
+Start with the requests in `messages` and the `session` that executes them. The tree itself is in
+`kvstore.store.statemachine.znodes`, because every member must apply the same log. `bridge`
+synchronizes discovery nodes with the registry, and `importer` reads an existing ensemble.
+"""
+
+from kvstore.base.extension import CommandEntry, Extension
+from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
+
+EXTENSION = Extension(
+    __name__,
+    flags={"ZooKeeper API": ZOOKEEPER_FLAGS},
+    listeners=("listen-zookeeper",),
+    component="component:configure_zookeeper",
+    rpcs={"kvstore.zookeeper.v1.ZooKeeper": {"admin": "ImportNodes"}},
+    commands={
+        "import-zookeeper": CommandEntry(
+            f"{__name__}.importer.command",
+            "import_zookeeper",
+            "Copy a ZooKeeper tree into the cluster.",
+            "Tools",
+        )
+    },
+)

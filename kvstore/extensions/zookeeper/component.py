@@ -11,10 +11,11 @@ from functools import partial
 from typing import Final
 
 from kvstore.base.async_import import load
+from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
 from kvstore.server.binding import tls_wrapper
 from kvstore.server.component import Component, ComponentContext
-from kvstore.server.registry_flags import ZOOKEEPER_FLAGS
 from kvstore.server.settings import Settings, reject_if
 
 __all__ = ("configure_zookeeper",)
@@ -73,13 +74,21 @@ def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | Non
     # threads that import one package deadlock and fail, so load it before the member starts.
     importlib.import_module("kvstore.store.statemachine.znodes.commands")
     return partial(
-        _serving,
+        _component,
         ZooKeeperSettings(os.fsencode(prefix), path, user, int(min_s * 1000), int(max_s * 1000)),
     )
 
 
+def _component(settings: ZooKeeperSettings, context: ComponentContext) -> None:
+    imports = ZooKeeperService(context.node, context.api.interceptors)
+    imports.register(context.api.table)
+    context.while_serving.append(_serving(settings, imports, context))
+
+
 @contextlib.asynccontextmanager
-async def _serving(settings: ZooKeeperSettings, context: ComponentContext) -> AsyncIterator[None]:
+async def _serving(
+    settings: ZooKeeperSettings, imports: ZooKeeperService, context: ComponentContext
+) -> AsyncIterator[None]:
     await load("kvstore.extensions.zookeeper.listener")
     from kvstore.extensions.zookeeper.importing import import_nodes
     from kvstore.extensions.zookeeper.listener import ZooKeeperListener
@@ -99,7 +108,7 @@ async def _serving(settings: ZooKeeperSettings, context: ComponentContext) -> As
             bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
-        context.api.zookeeper.importer = partial(import_nodes, server.tree)
+        imports.importer = partial(import_nodes, server.tree)
         listener = ZooKeeperListener(node, context.api, server, settings)
         stack.push_async_callback(listener.stop)
         context.metrics.registry.register(listener.metrics)

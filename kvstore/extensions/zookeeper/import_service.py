@@ -1,7 +1,4 @@
-"""The service that `kvstore import-zookeeper` calls.
-
-It is always registered, so that metrics, tracing and the audit log cover it like any other.
-"""
+"""The service that `kvstore import-zookeeper` calls."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ class ZooKeeperService(GrpcService):
     path = "/kvstore.zookeeper.v1.ZooKeeper/"
 
     importer: Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]] | None = None
-    """The ZooKeeper front end sets this, if it is enabled."""
+    """Set once the member serves ZooKeeper clients."""
 
     @rpc("ImportNodes")
     async def import_nodes(
@@ -30,7 +27,6 @@ class ZooKeeperService(GrpcService):
         """Writes nodes with the metadata that they have in another ensemble."""
         if self.importer is None:
             raise EtcdError(
-                Code.UNIMPLEMENTED,
-                "kvstore: cannot import nodes: use a member that runs with --listen-zookeeper",
+                Code.UNAVAILABLE, "kvstore: cannot import nodes: the member is starting; retry"
             )
         return await self.importer(request)

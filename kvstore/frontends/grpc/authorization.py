@@ -1,12 +1,14 @@
 """Per-method authorization rules, enforced while authentication is enabled.
 
-A method that is not in `RULES` cannot be registered.
+A method that is not in `RULES` cannot be registered. Extensions declare the rules of theirs.
 """
 
 from __future__ import annotations
 
 from enum import Enum
 from typing import Final
+
+from kvstore.base.extension import installed
 
 __all__ = ("RULES", "AccessRule")
 
@@ -61,11 +63,6 @@ RULES: Final[dict[str, AccessRule]] = {
     ),
     **_service_rules("kvstore.auth.v1.Tokens", checked="Create Revoke", admin="List"),
     **_service_rules("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
-    **_service_rules(
-        "kvstore.identity.v1.Identity", checked="Sign", authenticated="Authorities", admin="Rotate"
-    ),
-    **_service_rules("kvstore.diagnostics.v1.Diagnostics", admin="Report"),
-    **_service_rules("kvstore.zookeeper.v1.ZooKeeper", admin="ImportNodes"),
     **_service_rules("v3lockpb.Lock", recipe="Lock Unlock"),
     **_service_rules("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),
     **_service_rules("grpc.health.v1.Health", open="Check Watch"),
@@ -77,15 +74,10 @@ RULES: Final[dict[str, AccessRule]] = {
         " ListServices Watch Ack Explain History EndGuard SetSettings GetSettings CreateNamespace"
         " DeleteNamespace ListNamespaces",
     ),
-    **_service_rules("kvstore.mesh.v1.Mesh", checked="Apply Get Delete Lint Explain Follow"),
-    **_service_rules(
-        "kvstore.gateway.v1.Gateway",
-        checked="SetPlan PutPlan ListPlans DeletePlan CreateKey ImportKey ListKeys ChangePlan"
-        " RotateKey RevokeKey Apply GetUsage",
-    ),
-    **_service_rules("envoy.service.auth.v3.Authorization", failover="Check"),
-    **_service_rules(
-        "envoy.service.discovery.v3.AggregatedDiscoveryService",
-        checked="StreamAggregatedResources DeltaAggregatedResources",
-    ),
+    **{
+        path: rule
+        for each in installed()
+        for service, rules in each.rpcs.items()
+        for path, rule in _service_rules(service, **rules).items()
+    },
 }

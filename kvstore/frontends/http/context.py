@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.method_table import MeshComponents
+from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.node import Node
@@ -34,8 +34,7 @@ class ServerContext:
     """The store prefix under which Consul's keys are stored."""
     datacenters: Datacenters | None = None
     """The federated datacenters, or None if there are none."""
-    mesh: MeshComponents | None = None
-    """The mesh configuration and proxies, or None if unavailable."""
+    parts: Parts = field(default_factory=Parts)
     writing_origins: Collection[str] = ()
     """Origins that may send cross-origin writes. `*` allows all."""
     http_writes: bool = False

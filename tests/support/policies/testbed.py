@@ -17,6 +17,7 @@ from kvstore.client import Client, mesh
 from kvstore.extensions.mesh.agent.envoy.process import DRAIN_FLAGS
 from kvstore.extensions.mesh.common_types import APP_PORTS_KEY
 from kvstore.extensions.mesh.envoy.inspector import TCP_ALPN
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
@@ -173,8 +174,7 @@ class Testbed:
     async def _is_acknowledged(self) -> bool:
         """Whether the member has translated the newest resources and has nothing left to send."""
         discovery = self._discovery
-        assert self._member.api.mesh is not None
-        edition = await self._member.api.mesh.config.snapshot()
+        edition = await self._member.api.parts.get(MeshComponents).config.snapshot()
         if discovery._policies is not edition.policies or discovery._outdated:
             return False
         lanes = [lane for each in discovery._streams for lane in each.session.states.values()]

@@ -10,8 +10,9 @@ from kvstore.client import users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy.members import Members
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import LoginConfig
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.on_loop import on_loop

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore.cli import options
-from kvstore.cli.command_table import COMMANDS
+from kvstore.cli.command_table import all_commands
 from kvstore.cli.main import cli
 from kvstore.cli.options import DURATION, ClientCommand, global_values
 
@@ -111,8 +111,8 @@ def test_unreachable_server_names_the_endpoint_and_exits_with_2() -> None:
 
 def client_commands() -> list[tuple[str, ...]]:
     found: list[tuple[str, ...]] = []
-    for name, entry in COMMANDS.items():
-        if "commands" not in entry.module:
+    for name, entry in all_commands().items():
+        if not entry.module.startswith("kvstore.extensions") and "commands" not in entry.module:
             continue
         context = click.Context(cli)
         command = cli.get_command(context, name)

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore import __version__
-from kvstore.cli.command_table import COMMANDS
+from kvstore.cli.command_table import all_commands
 from kvstore.cli.main import cli
 from tests.support.builds import ROOT, chosen
 
@@ -41,7 +41,7 @@ def test_the_protocol_version_is_the_one_that_the_node_reports() -> None:
 
 
 def test_every_command_of_the_table_can_be_loaded() -> None:
-    for name, entry in COMMANDS.items():
+    for name, entry in all_commands().items():
         command = getattr(importlib.import_module(entry.module), entry.attribute)
         assert isinstance(command, click.Command), name
 
@@ -56,7 +56,7 @@ def test_help_lists_the_commands_and_loads_none() -> None:
     )
     done = run("-c", code)
     assert (done.returncode, done.stderr) == (0, "")
-    for name, entry in COMMANDS.items():
+    for name, entry in all_commands().items():
         assert name in done.stdout
         assert entry.help in done.stdout
 

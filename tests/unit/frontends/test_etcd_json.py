@@ -23,12 +23,12 @@ from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
 from kvstore.frontends.etcd_json.paths import find_routes
 from kvstore.frontends.etcd_json.request import ObjectSplitter
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import kv_pb2, rpc_pb2
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.local_node import LocalNode
 

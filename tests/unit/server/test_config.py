@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.extensions.mesh.component import build_identity_config
 from kvstore.server.config import ServerConfig, build_config
 from kvstore.server.settings import UsageError, read_settings
 
@@ -339,32 +340,31 @@ def test_initial_corrupt_check_accepts_flag_and_gate() -> None:
 
 
 def test_consul_and_eureka_flags_are_validated() -> None:
-    frontends = config(
-        "--listen-consul=127.0.0.1:8500,[::1]:8500", "--datacenter=west"
-    ).registry_apis
-    assert [(url.host, url.port) for url in frontends.consul] == [
+    made = config("--listen-consul=127.0.0.1:8500,[::1]:8500", "--datacenter=west")
+    assert [(url.host, url.port) for url in made.extension_urls["listen-consul"]] == [
         ("127.0.0.1", 8500),
         ("::1", 8500),
     ]
-    assert (frontends.eureka, frontends.datacenter) == ((), "west")
+    assert (made.extension_urls["listen-eureka"], made.registry_apis.datacenter) == ((), "west")
     assert "an IP address" in error_message("--listen-eureka=example.org:8761")
     assert "twice" in error_message("--listen-eureka=127.0.0.1:1,127.0.0.1:1")
     assert "both use" in error_message("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
     assert "requires a certificate" in error_message("--listen-consul=https://127.0.0.1:8501")
-    assert frontends.consul_kv_prefix == "/consul/kv/"
+    assert made.registry_apis.consul_kv_prefix == "/consul/kv/"
     for prefix in ("", "/", "/kvstore/x/"):
         assert "reserved prefix" in error_message(f"--consul-kv-prefix={prefix}")
     assert "must be a DNS label" in error_message("--datacenter=")
 
 
 def test_workload_identity_flags_are_validated() -> None:
-    made = config().identities
+    made = build_identity_config(read_settings([], {}))
     assert (made.domain, made.certificate_ttl_s, made.users_authorities) == (
         "cluster.local",
         86_400.0,
         (),
     )
-    shop = config("--mesh-domain=mesh.example", "--mesh-certificate-ttl=90m").identities
+    flags = ["--mesh-domain=mesh.example", "--mesh-certificate-ttl=90m"]
+    shop = build_identity_config(read_settings(flags, {}))
     assert (shop.domain, shop.certificate_ttl_s) == ("mesh.example", 5_400.0)
     assert "lowercase domain name" in error_message("--mesh-domain=spiffe://x")
     assert "--mesh-certificate-ttl must be from 1m" in error_message("--mesh-certificate-ttl=10s")

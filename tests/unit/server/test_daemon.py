@@ -184,10 +184,10 @@ def test_startup_does_not_import_optional_libraries() -> None:
     ).stdout.split()
     assert "kvstore.store.node.node" in modules
     assert not {"aiohttp", "cryptography", "dns", "envoy", "rich", "yaml"} & set(modules)
-    of_mesh = {
-        name.split(".")[2] for name in modules if name.startswith("kvstore.extensions.mesh.")
-    }
-    assert of_mesh == {"limits", "names", "proxies", "quotas"}
+    extensions = {name for name in modules if name.startswith("kvstore.extensions.")}
+    assert {
+        name for name in extensions if name.count(".") > 2 and not name.endswith(".flags")
+    } == set()
 
 
 def test_writes_survive_a_restart(log: Log, tmp_path: Path) -> None:

@@ -60,10 +60,10 @@ def test_registry_apis_use_their_default_ports(tmp_path: Path) -> None:
     flags = [
         serve_command(each, layout, tmp_path, registry_apis=True)[4:] for each in layout.members
     ]
-    made = [build_config(read_settings(each, {})).registry_apis for each in flags]
-    assert [each.consul[0].port for each in made] == [8500, 8510]
-    assert [each.eureka[0].port for each in made] == [8761, 8771]
-    assert [each.zookeeper[0].port for each in made] == [2181, 2191]
+    made = [build_config(read_settings(each, {})).extension_urls for each in flags]
+    assert [each["listen-consul"][0].port for each in made] == [8500, 8510]
+    assert [each["listen-eureka"][0].port for each in made] == [8761, 8771]
+    assert [each["listen-zookeeper"][0].port for each in made] == [2181, 2191]
 
 
 def test_frontends_start_alongside_a_running_zookeeper(

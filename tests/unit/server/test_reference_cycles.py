@@ -24,7 +24,7 @@ from tests.unit.server.test_daemon import address, log  # noqa: F401
 
 MEMBER_PACKAGES = (
     "kvstore.frontends",
-    "kvstore.extensions.mesh",
+    "kvstore.extensions",
     "kvstore.registry",
     "kvstore.store",
     "raft",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from math import isinf
 from typing import TYPE_CHECKING, Final
@@ -25,14 +26,16 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.frontends.grpc.services.registry_permissions import identity_range
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 from kvstore.pb import identity_pb2 as pb
-from kvstore.security.settings import IdentityConfig
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
     from kvstore.extensions.mesh.services.issuing import IssuedCertificate
 
-__all__ = ("IdentityService",)
+__all__ = (
+    "IdentityConfig",
+    "IdentityService",
+)
 
 _LOG = logging.getLogger(__name__)
 _OVERLAP_MAX_S: Final = 366 * 86_400
@@ -43,6 +46,18 @@ _AUTH_DISABLED: Final = EtcdError(
     "disabled, because any client could impersonate any service. Create users, then run: kvstore "
     "auth enable",
 )
+
+
+@dataclass(frozen=True, slots=True)
+class IdentityConfig:
+    """Settings for service identities. They must be the same on every member."""
+
+    domain: str = "cluster.local"
+    """The trust domain. Identities start with `spiffe://DOMAIN/`."""
+    certificate_ttl_s: float = 86_400.0
+    users_authorities: tuple[str, ...] = ()
+    """The CA bundles trusted by members' listeners. These CAs must not sign service
+    certificates."""
 
 
 class IdentityService(GrpcService):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.base.async_import import load
 from kvstore.base.fair_threads import FairExecutor
@@ -21,7 +21,17 @@ from kvstore.registry.service import RegistryService
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
 
-__all__ = ("MeshApi",)
+__all__ = (
+    "MeshComponents",
+    "MeshApi",
+)
+
+
+class MeshComponents(NamedTuple):
+    """What the mesh's front ends share. It is in `GrpcApi.parts`."""
+
+    config: MeshConfigSource
+    proxies: ProxyCollector
 
 
 class MeshApi(GrpcService):

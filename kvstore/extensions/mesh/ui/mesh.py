@@ -9,6 +9,7 @@ from aiohttp import web
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.status.summary import with_status
 from kvstore.extensions.mesh.traffic_stats import (
     REPORTS_PREFIX,
@@ -41,7 +42,8 @@ class MeshHandlers(HandlerGroup):
 
     def __init__(self, context: ServerContext) -> None:
         super().__init__(context)
-        self._proxies = None if context.mesh is None else context.mesh.proxies
+        mesh = context.parts.get(MeshComponents)
+        self._proxies = None if mesh is None else mesh.proxies
         self._traffic = _Traffic(context.node)
 
     async def mesh_calls(self, req: ApiRequest) -> web.StreamResponse:

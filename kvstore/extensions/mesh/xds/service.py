@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
 from kvstore.errors import STOPPED, Code, EtcdError
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.frontends.grpc.authentication import carries_token
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.frontends.grpc.services.method_table import GrpcApi
@@ -86,7 +87,7 @@ class DiscoveryService(Collector):
         from kvstore.extensions.mesh.xds.discovery import XdsServer
 
         if self._discovery is None:
-            registry, mesh = self._registry, self._api.mesh
+            registry, mesh = self._registry, self._api.parts.get(MeshComponents)
             assert mesh is not None
             node = registry.node
             self._discovery = XdsServer(

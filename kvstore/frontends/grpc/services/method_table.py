@@ -1,18 +1,10 @@
-"""Builds the method table with all services of a member."""
+"""Builds the method table with the core's services of a member."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, TypeVar
 
-from kvstore.extensions.doctor.service import DiagnosticsService
-from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.services.gateway import GatewayService
-from kvstore.extensions.mesh.services.identity import IdentityService
-from kvstore.extensions.mesh.services.identity_store import AuthorityStore
-from kvstore.extensions.mesh.services.mesh import MeshApi
-from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
-from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable
@@ -35,13 +27,32 @@ from kvstore.frontends.grpc.services.secrets import SecretService
 from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.service import RegistryService
-from kvstore.security.settings import IdentityConfig, LoginConfig
+from kvstore.security.settings import LoginConfig
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
 
-__all__ = ("GrpcApi", "MeshComponents", "build_api")
+__all__ = ("GrpcApi", "Parts", "build_api")
+
+
+T = TypeVar("T")
+
+
+class Parts:
+    """The objects that extensions share with each other and with the core, by class."""
+
+    def __init__(self, *parts: object) -> None:
+        self._by_class = {type(each): each for each in parts}
+
+    def add(self, part: T) -> T:
+        self._by_class[type(part)] = part
+        return part
+
+    def get(self, kind: type[T]) -> T | None:
+        """Returns the object of this class, or None if the extension that adds it is off."""
+        part = self._by_class.get(kind)
+        return part if isinstance(part, kind) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,22 +68,12 @@ class GrpcApi:
     authenticator: Authenticator
     """The daemon starts it before accepting clients."""
     interceptors: Interceptors
-    """Used by front ends that register their own methods, such as ext_authz."""
-    mesh: MeshComponents | None
-    """None if the registry is disabled."""
+    """Extensions register their own methods with these."""
     members: MemberBarrier | None
-    """Used by the quota service. None if the registry is disabled."""
-    diagnostics: DiagnosticsService
-    """The daemon passes the server flags to it."""
-    zookeeper: ZooKeeperService
-    """The ZooKeeper front end enables it."""
-
-
-class MeshComponents(NamedTuple):
-    """Mesh components shared by several front ends."""
-
-    config: MeshConfigSource
-    proxies: ProxyCollector
+    """None if the registry is disabled."""
+    secrets: SecretService
+    """Extensions add what they encrypt with the same keys."""
+    parts: Parts = field(default_factory=Parts)
 
 
 def build_api(
@@ -80,29 +81,22 @@ def build_api(
     registry: RegistryService | None = None,
     logins: LoginConfig | None = None,
     vault: SecretCipher | None = None,
-    identity_config: IdentityConfig | None = None,
 ) -> GrpcApi:
-    """Creates all services of a node, including the registry's if there is one.
+    """Creates the core's services of a node, including the registry's if there is one.
 
     `logins` configures authentication and defaults to etcd's behavior. `vault` decrypts stored
-    secrets; without it, secrets and service identities are unavailable. Raises BadKeyError if the
+    secrets; without it, secrets are unavailable. Raises BadKeyError if the
     token signing key is unusable.
     """
     table = MethodTable(RULES)
     config = logins or LoginConfig()
-    identity_config = identity_config or IdentityConfig()
     interceptors = Interceptors(node, config)
     health = HealthService(node, interceptors)
-    authorities = AuthorityStore(node, vault)
-    diagnostics = DiagnosticsService(node, interceptors, table)
-    zookeeper = ZooKeeperService(node, interceptors)
-    mesh = members = None
+    secrets = SecretService(node, interceptors, vault)
+    members = None
     if registry is not None:
         members = MemberBarrier(node)
         serve_position(node)
-        mesh = MeshComponents(
-            MeshConfigSource(registry.catalog, identity_config.domain), ProxyCollector(node)
-        )
     for service in (
         KVService(node, interceptors),
         WatchService(node, interceptors),
@@ -113,16 +107,11 @@ def build_api(
             node, interceptors, PasswordLogin(node, interceptors.authenticator, config), members
         ),
         TokenService(node, interceptors),
-        SecretService(node, interceptors, vault, authorities),
-        IdentityService(node, interceptors, authorities, identity_config),
+        secrets,
         LockService(node, interceptors),
         ElectionService(node, interceptors),
         health,
-        diagnostics,
-        zookeeper,
         *(() if registry is None else (RegistryApi(registry, interceptors),)),
-        *(() if registry is None or mesh is None else (MeshApi(registry, interceptors, *mesh),)),
-        *(() if members is None else (GatewayService(node, interceptors, members),)),
         ReflectionService(),
     ):
         service.register(table)
@@ -134,8 +123,6 @@ def build_api(
         GrpcCollector(table, interceptors),
         interceptors.authenticator,
         interceptors,
-        mesh,
         members,
-        diagnostics,
-        zookeeper,
+        secrets,
     )

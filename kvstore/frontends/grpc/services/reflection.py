@@ -6,6 +6,7 @@ etcd does not offer it. Descriptors come from the project's private descriptor p
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from typing import Any
 
 from kvstore.errors import Code
@@ -22,21 +23,23 @@ _Response = reflection_pb2.ServerReflectionResponse
 class ReflectionService:
     """Serves both v1 and v1alpha, which have identical messages."""
 
-    def __init__(self) -> None:
-        self._services: list[str] = []
-
     def register(self, table: MethodTable) -> None:
-        """Registers the service's methods. Call it last, because it lists the services registered
-        so far."""
-        names = {method.service for method in table}
+        """Registers the service's methods."""
         for version in ("v1", "v1alpha"):
             service = f"grpc.reflection.{version}.ServerReflection"
-            table.session(f"/{service}/ServerReflectionInfo", self.info)
-        self._services = sorted({*names, "grpc.reflection.v1.ServerReflection"})
+            table.session(
+                f"/{service}/ServerReflectionInfo",
+                lambda writer: _ReflectionSession(_services(table), writer),
+            )
 
-    def info(self, writer: StreamWriter) -> _ReflectionSession:
-        """Opens a reflection stream."""
-        return _ReflectionSession(self._services, writer)
+
+def _services(table: MethodTable) -> list[str]:
+    """Returns the registered services whose definitions a client can fetch."""
+    names = []
+    for name in sorted({method.service for method in table}):
+        with suppress(KeyError):
+            names.append(pool.Default().FindServiceByName(name).full_name)
+    return names
 
 
 class _ReflectionSession:

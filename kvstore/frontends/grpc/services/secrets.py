@@ -42,31 +42,24 @@ class SecretService(GrpcService):
 
     path = "/kvstore.secrets.v1.Secrets/"
 
-    def __init__(
-        self,
-        node: Node,
-        interceptors: Interceptors,
-        vault: SecretCipher | None,
-        others: _EncryptedStore,
-    ) -> None:
-        """`others` holds further records encrypted with the same keys, which Reseal also
-        re-encrypts."""
+    def __init__(self, node: Node, interceptors: Interceptors, cipher: SecretCipher | None) -> None:
         super().__init__(node, interceptors)
-        self._vault = vault
-        self._others = others
+        self.cipher = cipher
+        self.others: list[_EncryptedStore] = []
+        """Further records encrypted with the same keys, which Reseal also re-encrypts."""
 
-    async def _require_vault(self) -> SecretCipher:
-        if self._vault is None:
+    async def _require_cipher(self) -> SecretCipher:
+        if self.cipher is None:
             raise _NO_KEYS
-        await self._vault.reload()
-        return self._vault
+        await self.cipher.reload()
+        return self.cipher
 
     @rpc("Put")
     async def put(self, request: pb.PutSecretRequest, call: Call) -> bytes:
         """Stores a secret. It is encrypted here, so the plaintext is never replicated."""
         key = _key(request.name)
-        vault = await self._require_vault()
-        write = put_op(key, vault.encrypt(key, request.text))
+        cipher = await self._require_cipher()
+        write = put_op(key, cipher.encrypt(key, request.text))
         await AsyncKV(self._node, call).txn(rpc_pb2.TxnRequest(success=[write]))
         return b""
 
@@ -74,17 +67,17 @@ class SecretService(GrpcService):
     async def get(self, request: pb.GetSecretRequest, call: Call) -> pb.GetSecretResponse:
         """Returns a secret's plaintext."""
         key = _key(request.name)
-        vault = await self._require_vault()
+        cipher = await self._require_cipher()
         kv = await AsyncKV(self._node, call).get(key)
         if kv is None:
             raise EtcdError(Code.NOT_FOUND, "kvstore: secret not found")
-        return pb.GetSecretResponse(text=_plaintext(vault, kv))
+        return pb.GetSecretResponse(text=_plaintext(cipher, kv))
 
     @rpc("List")
     async def list(self, _request: pb.ListSecretsRequest, call: Call) -> pb.ListSecretsResponse:
         """Lists all secret names, each with the ID of its encryption key."""
-        vault = await self._require_vault()
-        response = pb.ListSecretsResponse(newest_key=vault.active_key_id)
+        cipher = await self._require_cipher()
+        response = pb.ListSecretsResponse(newest_key=cipher.active_key_id)
         async for kv in AsyncKV(self._node, call).scan_prefix(PREFIX, _PAGE):
             response.secrets.add(name=_name(kv), key=key_id(kv.value))
         return response
@@ -93,14 +86,15 @@ class SecretService(GrpcService):
     async def reseal(self, _request: pb.ResealRequest, call: Call) -> pb.ResealResponse:
         """Re-encrypts all secrets with the newest key. Older keys are then needed only for past
         revisions and backups."""
-        vault = await self._require_vault()
+        cipher = await self._require_cipher()
         keys = AsyncKV(self._node, call)
-        response = pb.ResealResponse(newest_key=vault.active_key_id)
+        response = pb.ResealResponse(newest_key=cipher.active_key_id)
         async for kv in keys.scan_prefix(PREFIX, _PAGE):
-            if key_id(kv.value) not in ("", vault.active_key_id):
-                await _reseal(keys, vault, kv)
+            if key_id(kv.value) not in ("", cipher.active_key_id):
+                await _reseal(keys, cipher, kv)
                 response.resealed += 1
-        response.resealed += await self._others.reseal()
+        for other in self.others:
+            response.resealed += await other.reseal()
         return response
 
 
@@ -124,27 +118,27 @@ def key_id(ciphertext: bytes) -> str:
         return ""
 
 
-def decrypt_value(vault: SecretCipher, kv: kv_pb2.KeyValue, description: str) -> bytes:
+def decrypt_value(cipher: SecretCipher, kv: kv_pb2.KeyValue, description: str) -> bytes:
     """Decrypts a key's value. `description` describes it in the error if decryption fails."""
     from kvstore.security.secret_encryption import DecryptionError
 
     try:
-        return vault.decrypt(kv.key, kv.value)
+        return cipher.decrypt(kv.key, kv.value)
     except DecryptionError as error:
         text = f"kvstore: cannot decrypt the {description}: {error}"
         raise EtcdError(Code.FAILED_PRECONDITION, text) from None
 
 
-def _plaintext(vault: SecretCipher, kv: kv_pb2.KeyValue) -> bytes:
-    return decrypt_value(vault, kv, f"secret {_name(kv)!r}")
+def _plaintext(cipher: SecretCipher, kv: kv_pb2.KeyValue) -> bytes:
+    return decrypt_value(cipher, kv, f"secret {_name(kv)!r}")
 
 
-async def _reseal(keys: AsyncKV, vault: SecretCipher, kv: kv_pb2.KeyValue) -> None:
+async def _reseal(keys: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> None:
     """Re-encrypts a secret with the newest key, preserving its lease. Retries with the new value
     after a concurrent write."""
     for _ in range(_ATTEMPTS):
         reread = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=kv.key))
-        ciphertext = vault.encrypt(kv.key, _plaintext(vault, kv))
+        ciphertext = cipher.encrypt(kv.key, _plaintext(cipher, kv))
         change = rpc_pb2.TxnRequest(
             compare=[unchanged(kv.key, kv.mod_revision)],
             success=[put_op(kv.key, ciphertext, ignore_lease=True)],
@@ -152,7 +146,7 @@ async def _reseal(keys: AsyncKV, vault: SecretCipher, kv: kv_pb2.KeyValue) -> No
         )
         response = await keys.txn(change)
         newer = [] if response.succeeded else response.responses[0].response_range.kvs
-        if not newer or key_id(newer[0].value) in ("", vault.active_key_id):
+        if not newer or key_id(newer[0].value) in ("", cipher.active_key_id):
             return
         kv = newer[0]
     raise EtcdError(

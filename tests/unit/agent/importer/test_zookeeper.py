@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from kvstore.agent.importer.source import SourceError
 from kvstore.cli.main import cli
 from kvstore.client import AsyncClient
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
@@ -26,8 +27,8 @@ from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
 from kvstore.extensions.zookeeper.importer.tree import TreeCopier, TreeOptions
 from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
@@ -81,7 +82,7 @@ async def member(directory: Path) -> AsyncIterator[tuple[Tree, str]]:
     async with registry_cluster(directory, "a") as cluster:
         node = cluster.registries["a"].node
         api, tree = build_api(node), Tree(node, b"/zookeeper/")
-        api.zookeeper.importer = partial(import_nodes, tree)
+        api.parts.get(ZooKeeperService).importer = partial(import_nodes, tree)
         front = transport(api.table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()

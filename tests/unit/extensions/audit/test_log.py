@@ -62,7 +62,7 @@ def test_every_mutating_rpc_is_audited() -> None:
 
 def test_only_known_http_handlers_opt_out() -> None:
     """Every HTTP write is recorded unless its handler opts out, so each exception is listed."""
-    root = Path(file.__file__).parents[1] / "frontends"
+    root = Path(file.__file__).parents[2]
     found = set()
     for path in root.rglob("*.py"):
         for function in path.read_text().split("def ")[1:]:

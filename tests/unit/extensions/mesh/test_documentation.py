@@ -14,7 +14,7 @@ from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.manifest_parser import SCHEMA
 from kvstore.extensions.mesh.model import Kind
 
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "reference"
+DOCS = Path(__file__).resolve().parents[4] / "docs" / "reference"
 PAGES = {
     "mesh-resources": (documentation, [kind for kind in Kind if kind not in gateway_api.SCHEMA]),
     "gateway-api": (gateway_api_page, [*gateway_api.SCHEMA]),

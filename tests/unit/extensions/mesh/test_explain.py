@@ -359,7 +359,7 @@ def test_missing_issuer_keys_are_reported() -> None:
 
 
 def test_every_field_can_be_explained() -> None:
-    text = (Path(__file__).parents[2] / "compat" / "every_field.yaml").read_text()
+    text = (Path(__file__).parents[3] / "compat" / "every_field.yaml").read_text()
     for word, value in (("FOLDER", "/f"), ("EDGE_PORT", "9001"), ("EDGE_TCP", "9002")):
         text = text.replace(word, value)
     found = read(text, "every_field.yaml", Scope("shop"))

@@ -75,7 +75,8 @@ def test_explain_reports_why_a_port_accepts_only_http(resource: AnyDocument, rea
 def test_explain_needs_no_envoy_messages() -> None:
     """Envoy's messages come with the `mesh` extra, and a member without it also serves `mesh
     apply`."""
-    code = "import sys; sys.modules['envoy'] = None; import kvstore.extensions.mesh.explain, kvstore.extensions.mesh.lint"
+    code = "import sys; sys.modules['envoy'] = None; "
+    code += "from kvstore.extensions.mesh import explain, lint"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

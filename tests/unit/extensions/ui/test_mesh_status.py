@@ -7,6 +7,7 @@ from pathlib import Path
 
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.proxies import GatewayAck
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from tests.support.gateway_api import gateway
 from tests.support.site import site
 from tests.unit.registry.cluster import payment, register
@@ -18,7 +19,11 @@ from tests.unit.store.node.on_loop import on_loop
 async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -> None:
     async with site(tmp_path, "a", "b") as opened:
         node = (await opened.world.leader()).node
-        (other,) = (api.mesh for name, api in opened.apis.items() if name != node.config.name)
+        (other,) = (
+            api.parts.get(MeshComponents)
+            for name, api in opened.apis.items()
+            if name != node.config.name
+        )
         assert other is not None
         process = payment(1, ttl_s=3600, service="gateway", metadata=GATEWAY_LABELS)
         await register(node, process)

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.client import Client
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.frontends.grpc.serving import UNLIMITED, Served

@@ -20,10 +20,10 @@ import grpc
 import pytest
 
 from kvstore import client as clients
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.client import (
     Client,
     create,

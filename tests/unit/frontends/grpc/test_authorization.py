@@ -16,7 +16,6 @@ import pytest
 
 from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import (
     gateway_pb2,
     identity_pb2,
@@ -30,6 +29,7 @@ from kvstore.pb import (
 )
 from kvstore.security.secret_encryption import SecretCipher
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster

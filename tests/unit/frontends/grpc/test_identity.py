@@ -13,15 +13,15 @@ import pytest
 from cryptography import x509
 
 from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, Code, EtcdError
+from kvstore.extensions.mesh.services.identity import IdentityConfig
 from kvstore.frontends.grpc.call import Call, UnaryMethod
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2, secrets_pb2
 from kvstore.security.certificates import make_request, new_key, private_pem
 from kvstore.security.secret_encryption import SecretCipher
-from kvstore.security.settings import IdentityConfig
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
+from tests.support.apis import build_api
 from tests.support.certificates import CertificateAuthority
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.store.node.on_loop import on_loop

@@ -20,12 +20,12 @@ from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
 from kvstore.frontends.grpc.http2.sessions import BidiCall
 from kvstore.frontends.grpc.logins import PasswordLogin
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import RENEWAL_BATCH
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
 from tests.unit.store.node.nodes import Nodes, grant, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop

@@ -9,11 +9,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
 from kvstore.store.node.users import ROOT, AuthChange
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.frontends.grpc.serving import UNLIMITED, served, transport
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, put

@@ -17,6 +17,7 @@ from kvstore.extensions.mesh.apply_plan import Manifest, load
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.proxies import Proxy, RejectedResource
 from kvstore.extensions.mesh.services import changes as mesh_changes
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.pb import mesh_pb2 as pb
 from tests.support.member_thread import MemberThread, member_thread
 
@@ -176,8 +177,7 @@ metadata: {name: payment}
 spec: {host: payment, subsets: [{name: v1, labels: {version: v1}}]}
 """
     with member_thread(tmp_path) as member, Client(member.address, timeout=30) as client:
-        assert member.api.mesh is not None
-        member.api.mesh.config.domain = "example.org"
+        member.api.parts.get(MeshComponents).config.domain = "example.org"
         member.register("payment-1", "v1")
         client.call(mesh.apply({"a.yaml": rule}))
         full = routes(namespace="default").replace(

@@ -12,11 +12,11 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.model.instances import to_json
 from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.registry import Registry
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import until

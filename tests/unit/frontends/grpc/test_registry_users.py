@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.on_loop import on_loop

@@ -20,7 +20,6 @@ from kvstore.errors import (
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.logins import PasswordLogin
-from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.callbacks import awaited
@@ -28,6 +27,7 @@ from kvstore.store.node.data.restore import restore
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
+from tests.support.apis import build_api
 from tests.support.store_reads import snapshot_chunks
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running, until

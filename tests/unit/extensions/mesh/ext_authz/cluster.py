@@ -11,9 +11,10 @@ from google.protobuf.message import Message
 
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.pb import authorization_pb2, gateway_pb2
 from kvstore.security.settings import LoginConfig
+from tests.support.apis import build_api
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = (

@@ -15,9 +15,10 @@ from envoy.service.discovery.v3 import discovery_pb2 as ads
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.xds.service import DiscoveryService
-from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
 from tests.support import token_kinds
+from tests.support.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import put

@@ -16,6 +16,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds import service as service_module
 from kvstore.extensions.mesh.xds.delta import DeltaSession
 from kvstore.model.names import InstanceName, ServiceName
@@ -63,7 +64,9 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
         assert await client.take("ClusterLoadAssignment") == [CLUSTER]
 
         async def about(service: str) -> Proxy:
-            fleet = await member.api.mesh.proxies.collect(ServiceName("shop", service))  # type: ignore[union-attr]
+            fleet = await member.api.parts.get(MeshComponents).proxies.collect(
+                ServiceName("shop", service)
+            )  # type: ignore[union-attr]
             assert fleet.silent_members == []
             (proxy,) = fleet.proxies
             return proxy
@@ -81,7 +84,7 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
 
 
 def _refused(member: object) -> bool:
-    return any(proxy.refused for proxy in member.api.mesh.proxies.local(None))  # type: ignore[attr-defined]
+    return any(proxy.refused for proxy in member.api.parts.get(MeshComponents).proxies.local(None))  # type: ignore[attr-defined]
 
 
 @on_loop
@@ -263,7 +266,7 @@ async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: 
         if len(removed) == 1:  # the member yielded between the two resources
             removed += await client.take("Cluster")
         assert removed == [f"-{CLUSTER}", "-search"]
-        (proxy,) = member.api.mesh.proxies.local(None)  # type: ignore[union-attr]
+        (proxy,) = member.api.parts.get(MeshComponents).proxies.local(None)  # type: ignore[union-attr]
         assert (proxy.user, proxy.hidden) == ("payment", ("shop/payment", "shop/search"))
         # A service's routing configuration may contain passwords.
         routes = Client(member.channel, token=token)

@@ -1,0 +1,81 @@
+"""The interface between the core and its extensions.
+
+An extension is a package in `kvstore.extensions` whose `EXTENSION` declares what it adds. The core
+reads these declarations and never names an extension. A declaration is cheap to import, because it
+refers to its code as "module:attribute", relative to its package, and the core imports that code
+only when it needs it. The interface is internal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from kvstore.base.flag import Flag
+
+__all__ = ("CommandEntry", "Extension", "declared", "installed")
+
+_PACKAGE: Final = "kvstore.extensions"
+_NONE: Final[Mapping[str, Any]] = MappingProxyType({})
+
+
+class CommandEntry(NamedTuple):
+    """A subcommand's location and summary."""
+
+    module: str
+    attribute: str
+    """Name of the click command in `module`."""
+    help: str
+    section: str
+
+
+class Extension(NamedTuple):
+    """Everything that one extension adds to the core."""
+
+    package: str
+    requires: tuple[str, ...] = ()
+    """The other extensions that it may import. They start first."""
+
+    flags: Mapping[str, tuple[Flag, ...]] = _NONE
+    """Its flags of `kvstore serve`, by heading."""
+    listeners: tuple[str, ...] = ()
+    """Those flags that list client addresses. The core validates and binds them."""
+    component: str = ""
+    """Its part of a running member: a `kvstore.server.component.Configure` function."""
+    always_on: bool = False
+    """Whether `component` is loaded even if none of its flags is set."""
+    rpcs: Mapping[str, Mapping[str, str]] = _NONE
+    """For each of its gRPC services, the methods under each `AccessRule`."""
+    routes: str = ""
+    """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
+
+    commands: Mapping[str, CommandEntry] = _NONE
+    """Its subcommands of `kvstore`."""
+
+    @property
+    def name(self) -> str:
+        return self.package.rpartition(".")[2]
+
+    def load(self, reference: str) -> Any:
+        """Imports and returns the object that "module:attribute" refers to."""
+        module, _, attribute = reference.partition(":")
+        return getattr(import_module(f"{self.package}.{module}"), attribute)
+
+
+@cache
+def installed() -> tuple[Extension, ...]:
+    """Returns the extensions in startup order. The core also runs without any."""
+    if find_spec(_PACKAGE) is None:
+        return ()
+    names = getattr(import_module(_PACKAGE), "NAMES", ())
+    return tuple(import_module(f"{_PACKAGE}.{name}").EXTENSION for name in names)
+
+
+def declared(field: str) -> list[Any]:
+    """Imports and returns what the extensions refer to in one field of their declarations."""
+    return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]

@@ -1,0 +1,43 @@
+"""The flags for distributed tracing, which are etcd's."""
+
+from __future__ import annotations
+
+from kvstore.base.flag import Flag, FlagType, implemented
+
+TRACING_FLAGS: tuple[Flag, ...] = (
+    implemented(
+        "enable-distributed-tracing",
+        FlagType.BOOL,
+        "false",
+        "Export OpenTelemetry spans for sampled requests. Requires `kvstore[tracing]`.",
+        aliases=("experimental-enable-distributed-tracing",),
+    ),
+    implemented(
+        "distributed-tracing-address",
+        FlagType.TEXT,
+        "localhost:4317",
+        "Address (host:port) of the collector's OTLP gRPC receiver.",
+        aliases=("experimental-distributed-tracing-address",),
+    ),
+    implemented(
+        "distributed-tracing-service-name",
+        FlagType.TEXT,
+        "etcd",
+        "Service name in traces.",
+        aliases=("experimental-distributed-tracing-service-name",),
+    ),
+    implemented(
+        "distributed-tracing-instance-id",
+        FlagType.TEXT,
+        "",
+        "Instance ID in traces. Must be unique among members.",
+        aliases=("experimental-distributed-tracing-instance-id",),
+    ),
+    implemented(
+        "distributed-tracing-sampling-rate",
+        FlagType.INT,
+        "0",
+        "Requests to sample per million, among those whose caller sent no trace context.",
+        aliases=("experimental-distributed-tracing-sampling-rate",),
+    ),
+)

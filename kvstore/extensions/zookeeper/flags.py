@@ -1,0 +1,54 @@
+"""The flags of the ZooKeeper API."""
+
+from __future__ import annotations
+
+from kvstore.base.flag import Flag, FlagType, implemented
+
+ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
+    implemented(
+        "listen-zookeeper",
+        FlagType.LIST,
+        "",
+        "Addresses on which to serve ZooKeeper clients, such as 127.0.0.1:2181, or "
+        "https://127.0.0.1:2281 for TLS.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-prefix",
+        FlagType.TEXT,
+        "/zookeeper/",
+        "Prefix under which ZooKeeper nodes and sessions are stored in the etcd keyspace. Use the "
+        "same value on all members.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-services-path",
+        FlagType.TEXT,
+        "/services",
+        "ZooKeeper path under which Curator and Spring Cloud register service instances. If "
+        "empty, ZooKeeper clients and the registry share no instances.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-user",
+        FlagType.TEXT,
+        "",
+        "User for ZooKeeper clients that have no login or client certificate. By default, such "
+        "clients are denied while authentication is enabled.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-min-session-timeout",
+        FlagType.DURATION,
+        "4s",
+        "Shortest session timeout that a ZooKeeper client can negotiate.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-max-session-timeout",
+        FlagType.DURATION,
+        "40s",
+        "Longest session timeout that a ZooKeeper client can negotiate.",
+        is_extension=True,
+    ),
+)
