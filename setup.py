@@ -27,7 +27,7 @@ from setuptools.errors import CompileError
 COMPILED = {
     "raft": "*",
     "kvstore/store/storage": (
-        "lmdb_txn checksummed fault_points wal_growth wal wal_format wal_index wal_writer"
+        "lmdb_txn checksummed fault_points wal wal_format wal_index wal_writer"
     ),
     "kvstore/store/statemachine": (
         "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
@@ -38,14 +38,14 @@ COMPILED = {
     "kvstore/store/watch": "events hub index ranges",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_deadlines lease_stalls log_memory loop lost_leader member peer_rpc proposals read_index "
-    "read_queue renewal_batches stages threads deferred_replication work",
+    "read_queue renewal_batches stages threads deferred_replication",
     "kvstore/store/peers": "connection dialer channel link network outbox server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "cache responder ttl_tracker udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "body_fields change_index check_definitions check_output "
+    "kvstore/extensions/consul": "body_fields change_index check_definitions "
     "check_states nodes view",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "services",

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from kvstore.base.extension import installed
 from kvstore.base.go_values import (
@@ -17,16 +18,11 @@ from kvstore.base.go_values import (
 )
 from kvstore.model.checks.target_policy import Network, network
 from kvstore.security.settings import LoginConfig, TlsSettings
-from kvstore.server.access import (
-    allowed_hosts,
-    allowed_origins,
-    build_login_config,
-)
+from kvstore.security.signed_tokens import METHODS
 from kvstore.server.component import Component, build_components
 from kvstore.server.dns import DnsConfig, build_dns_config
 from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
-from kvstore.server.http_ports import default_http_urls
 from kvstore.server.logging import LEVELS, LogConfig, Rotation
 from kvstore.server.registry_apis import (
     RegistryApisConfig,
@@ -38,7 +34,15 @@ from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_memb
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
 from kvstore.store.node.config import NodeConfig
 
-__all__ = ("GrpcConfig", "ServerConfig", "build_config")
+__all__ = (
+    "GrpcConfig",
+    "ServerConfig",
+    "build_config",
+    "allowed_hosts",
+    "allowed_origins",
+    "build_login_config",
+    "default_http_urls",
+)
 
 DEFAULT_QUOTA_BYTES = 2 * 1024**3
 LARGE_QUOTA_BYTES = 8 * 1024**3
@@ -576,3 +580,164 @@ def _seconds(settings: Settings, flag: str, minimum_s: float) -> float:
         f"{format_duration(minimum_s)}",
     )
     return value
+
+
+# ---- access -------------------------------------------------------------------------------------
+# Validates the flags for authentication and browser access.
+
+
+_JWT_OPTIONS = ("sign-method", "priv-key", "pub-key", "ttl")
+_TOKEN_TTL_S = 300.0
+_DEFAULT_COST = 10
+_DEFAULT_PORTS = {"http": ":80", "https": ":443"}
+
+
+def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
+    """Validates the authentication flags. Raises UsageError."""
+    origin = settings.origin("auth-token")
+    kind, *parts = settings.text("auth-token").split(",")
+    reject_if(kind not in ("", "simple", "jwt"), f"{origin} is {kind!r}, but must be simple or jwt")
+    options: dict[str, str] = {}
+    for part in parts:
+        name, equals, value = part.partition("=")
+        if not equals or name in options:
+            problem = "specified twice" if equals else "not of the form name=value"
+            raise UsageError(f"{origin}: the option {name!r} is {problem}")
+        options[name] = value
+    ttl_s = float(settings.int("auth-token-ttl") or _TOKEN_TTL_S)
+    reject_if(ttl_s < 0, f"{settings.origin('auth-token-ttl')} must not be negative")
+    if kind == "jwt":
+        ttl_s = _check_jwt(origin, options)
+    unknown = [name for name in options if kind != "jwt" or name not in _JWT_OPTIONS]
+    if unknown:
+        notes.append(f"{origin}: the options {', '.join(unknown)} have no effect")
+    cost = settings.int("bcrypt-cost")
+    if not 4 <= cost <= 31:
+        notes.append(
+            f"{settings.origin('bcrypt-cost')} is {cost}, but must be from 4 to 31; using "
+            f"{_DEFAULT_COST}"
+        )
+        cost = _DEFAULT_COST
+    return LoginConfig(kind, options, ttl_s, cost)
+
+
+def _check_jwt(origin: str, options: dict[str, str]) -> float:
+    """Validates the JWT options and returns the token lifetime in seconds."""
+    method = options.get("sign-method", "")
+    reject_if(
+        method not in METHODS,
+        f"{origin}: sign-method is {method!r}, but must be {' or '.join(METHODS)}",
+    )
+    reject_if(
+        "priv-key" not in options and ("pub-key" not in options or method.startswith("HS")),
+        f"{origin}: a key file is required; add priv-key=FILE",
+    )
+    ttl_s = parse_setting(f"{origin}: ttl", parse_duration, options.get("ttl", "5m"))
+    reject_if(ttl_s <= 0, f"{origin}: ttl must be greater than 0")
+    return ttl_s
+
+
+def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
+    """Returns the `--cors` origins as browsers send them, without default ports."""
+    origins = []
+    for text in settings.list("cors"):
+        parts = urlsplit(text)
+        if text != "*" and (not parts.netloc or parts.path or parts.query):
+            notes.append(
+                f"{settings.origin('cors')} contains {text!r}, which matches no origin; use "
+                "scheme, host and port, as in http://app.example:8080"
+            )
+        origins.append(text.lower().removesuffix(_DEFAULT_PORTS.get(parts.scheme, " ")))
+    return tuple(origins)
+
+
+def allowed_hosts(settings: Settings, notes: list[str]) -> tuple[str, ...]:
+    """Returns the `--host-whitelist` entries, which are matched exactly, as in etcd."""
+    hosts = settings.list("host-whitelist")
+    notes.extend(
+        (
+            f"{settings.origin('host-whitelist')} contains {text!r}, which matches no request; "
+            "specify the host without scheme and port"
+        )
+        for text in hosts
+        if "/" in text or text.count(":") == 1
+    )
+    return hosts
+
+
+# ---- http ports ---------------------------------------------------------------------------------
+# Chooses the default HTTP ports: each client port + 2, unless that port is needed elsewhere.
+#
+# The client ports also serve HTTP, so skipping a default port loses nothing. It is skipped if
+# another flag of this server uses it, or if it probably belongs to another member on the same host.
+# Three local members often use the ports 2379 and 2380, 2381 and 2382, and 2383 and 2384.
+
+
+_OFFSET = 2
+_PORT_MAX = 65_535
+
+
+def default_http_urls(
+    client_urls: Sequence[ListenUrl],
+    urls_by_flag: Mapping[str, Sequence[ListenUrl]],
+    node: NodeConfig,
+    notes: list[str],
+) -> tuple[ListenUrl, ...]:
+    """Returns the default HTTP URLs for the client URLs.
+
+    `urls_by_flag` holds the configured listen URLs by flag. A warning is appended to `notes` for
+    each skipped port.
+    """
+    urls: list[ListenUrl] = []
+    for client in client_urls:
+        if client.is_unix:
+            continue
+        port = client.port and client.port + _OFFSET
+        reason = f"port {port} is out of range"
+        if port <= _PORT_MAX:
+            url = client.with_port(port)
+            reason = _conflicting_flag(url, urls_by_flag) or _neighbor_ports(node, client.port).get(
+                port, ""
+            )
+            if not reason:
+                urls.append(url)
+                continue
+        notes.append(
+            f"HTTP is served on {client.text} without an additional port: {reason} (use "
+            "--listen-client-http-urls to choose one)"
+        )
+    return tuple(urls)
+
+
+def _conflicting_flag(url: ListenUrl, urls_by_flag: Mapping[str, Sequence[ListenUrl]]) -> str:
+    """Returns a message that names the flag using the port of `url`, or "" if it is unused."""
+    for flag, urls in urls_by_flag.items():
+        for other in urls:
+            if url.conflicts_with(other):
+                return f"port {url.port} is used by --{flag}"
+    return ""
+
+
+def _neighbor_ports(node: NodeConfig, client_port: int) -> dict[int, str]:
+    """Returns the ports of other members on this host, each with an explanation.
+
+    Only their peer ports are known. Their client ports are assumed to have the same offset from the
+    peer port as this member's.
+    """
+    listening = {urlsplit(url).port for url in node.listen_peer_urls if _host(url)}
+    own = [urlsplit(url) for url in node.advertise_peer_urls if _host(url)]
+    ports: dict[int, str] = {}
+    for name, urls in node.initial_cluster.items():
+        for url in map(urlsplit, urls):
+            for own_url in own:
+                # With port translation, the advertised ports reveal nothing about this host.
+                same_host = url.hostname == own_url.hostname and own_url.port in listening
+                if name != node.name and same_host and url.port and own_url.port:
+                    for port in (url.port, url.port - own_url.port + client_port):
+                        ports[port] = f"port {port} is assumed to belong to member {name}"
+    return ports
+
+
+def _host(url: str) -> str | None:
+    parts = urlsplit(url)
+    return parts.hostname if parts.scheme in ("http", "https") else None

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 from kvstore.extensions.consul.model.checks import check_from_consul
 from kvstore.model.checks.grpc_health import GrpcStatusError, NotGrpcError
-from kvstore.model.checks.http_body import decode_body
 from kvstore.model.checks.limits import OUTPUT_BYTES_MAX
+from kvstore.model.checks.probes import decode_body
 from kvstore.model.checks.spec import BadCheckError
 from tests.fuzz.registry import Feed, Target, stateless
 from tests.unit.model.checks.test_consul import BODIES

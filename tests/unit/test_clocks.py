@@ -33,12 +33,10 @@ ALLOWED = {
     "kvstore/agent/confinement.py": 1,
     # Shown to users: a condition's `lastTransitionTime`, and whether a token in `mesh explain`
     # has expired.
-    "kvstore/extensions/mesh/services/status.py": 1,
-    "kvstore/extensions/mesh/services/queries.py": 1,
+    "kvstore/extensions/mesh/services/queries.py": 2,
     # `kvstore doctor` compares the members' clocks with this host's, and reports expiry dates.
     "kvstore/extensions/doctor/collection.py": 1,
-    "kvstore/extensions/doctor/probe.py": 2,
-    "kvstore/extensions/doctor/scraping.py": 2,
+    "kvstore/extensions/doctor/probe.py": 4,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/replays.py": 1,
     # Spans have timestamps.

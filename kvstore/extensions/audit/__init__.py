@@ -1,7 +1,7 @@
 """The audit log (--audit-log): a file with one JSON line for each change, login and denial.
 
-`log` filters and queues the events, and `writer` writes them in a thread. `rpcs` and
-`http_requests` create them by the rules of each API.
+`log` filters the events and writes them in a thread. `rpcs` and `http_requests` create them by the
+rules of each API.
 """
 
 from kvstore.base.extension import Extension

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
@@ -15,11 +16,10 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import FAILED, Actor, Fields, encode_fields
 from kvstore.extensions.audit.file import AuditFile
-from kvstore.extensions.audit.prefixes import PrefixFilter
 from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN, AuditSettings
-from kvstore.extensions.audit.writer import AuditWriter
+from kvstore.model.names import SERVICES_PREFIX
 
-__all__ = ("DENIALS_PER_SECOND", "AuditLog")
+__all__ = ("DENIALS_PER_SECOND", "AuditLog", "PrefixFilter", "AuditWriter")
 
 _LOG = logging.getLogger(__name__)
 DENIALS_PER_SECOND: Final = 100
@@ -208,3 +208,132 @@ class AuditLog(Collector):
         line = f"{{{members[1:]}}}\n"
         self._queued_bytes += len(line)
         self._writer.lines.append(line)
+
+
+# ---- prefixes -----------------------------------------------------------------------------------
+# Selects audit events by the keys that they concern.
+
+
+_NO_END = b"\x00"
+"""The range end that means all following keys."""
+
+
+class PrefixFilter:
+    """Omits an event only if all of its keys are excluded or not included."""
+
+    def __init__(self, include: tuple[bytes, ...], exclude: tuple[bytes, ...]) -> None:
+        self._include = include
+        self._exclude = exclude
+
+    def matches(self, fields: Fields) -> bool:
+        """Returns whether to record an event. One that names no key is always recorded."""
+        ranges = list(_ranges(fields))
+        return not ranges or any(self.matches_range(key, end) for key, end in ranges)
+
+    def matches_range(self, key: bytes, end: bytes) -> bool:
+        """Returns whether to record a change to a range, or to one key if `end` is empty."""
+        for prefix in self._exclude:
+            if key.startswith(prefix) and (not end or _NO_END != end <= _end_of(prefix)):
+                return False
+        return not self._include or any(
+            key.startswith(prefix) or (key < prefix and (end == _NO_END or prefix < end))
+            for prefix in self._include
+        )
+
+
+def _ranges(fields: Fields) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the key and range end of everything that an event names."""
+    if "permission" in fields or "role" in fields:
+        return  # a change to a role, not to the keys that it covers
+    if "node" in fields:
+        return  # a Consul node changes too, whichever service is registered with it
+    if "key" in fields:
+        key = fields["key"]
+        yield key, _end_of(key) if fields.get("prefix") else fields.get("range_end", b"")
+    elif "service" in fields:
+        name = f"{fields.get('namespace', 'default')}/{fields['service']}/"
+        key = SERVICES_PREFIX + (name + fields.get("instance", "")).encode(errors="replace")
+        yield key, b"" if "instance" in fields else _end_of(key)
+    for each in fields.get("changes", ()):
+        # A change without a key, such as one to a Consul node, can never be ruled out.
+        yield from list(_ranges(each)) or [(b"", _NO_END)]
+
+
+def _end_of(prefix: bytes) -> bytes:
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else _NO_END
+
+
+# ---- writer -------------------------------------------------------------------------------------
+# The thread that writes the audit log, so that requests never wait for its disk.
+
+
+_WRITE_INTERVAL_S: Final = 0.25
+_SYNC_INTERVAL_S: Final = 1.0
+_BATCH_BYTES: Final = 256 << 10
+
+
+class AuditWriter:
+    """Writes queued lines in batches, and retries until the file accepts them.
+
+    Each counter is modified by only one thread, so no lock is needed.
+    """
+
+    def __init__(self, file: AuditFile) -> None:
+        self._file = file
+        self.lines: deque[str] = deque()
+        """The queue, with one or more ASCII lines per item. The producer limits its size."""
+        self.written_lines = 0
+        self.written_bytes = 0
+        self.errors = 0
+        self._batch = b""
+        """The lines that the file holds for a retry."""
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="audit-writer", daemon=True)
+        self._thread.start()
+
+    def stop(self, timeout_s: float) -> int:
+        """Writes the remaining lines, and returns the number that could not be written in time."""
+        self._stopping.set()
+        self._thread.join(timeout_s)
+        return sum(each.count("\n") for each in self.lines.copy()) + self._batch.count(b"\n")
+
+    def _run(self) -> None:
+        synced_lines, synced_at = 0, time.monotonic()
+        failing = stopping = False
+        while not stopping:
+            stopping = self._stopping.wait(_WRITE_INTERVAL_S)
+            try:
+                self._write()
+                due = stopping or time.monotonic() - synced_at >= _SYNC_INTERVAL_S
+                if due and synced_lines != self.written_lines:
+                    self._file.sync()
+                    synced_lines, synced_at = self.written_lines, time.monotonic()
+            except OSError as error:
+                self.errors += 1
+                if not failing:
+                    _LOG.error("cannot write the audit log, retrying: %s", error)
+                failing = True
+            else:
+                if failing:
+                    _LOG.info("the audit log is writable again")
+                failing = False
+        self._file.close()
+
+    def _write(self) -> None:
+        """Writes the lines that are queued now."""
+        remaining = len(self.lines)
+        while remaining or self._batch:
+            if self._batch:
+                self._file.append(b"")
+            else:
+                chunks, size = [], 0
+                while remaining and size < _BATCH_BYTES:
+                    chunks.append(self.lines.popleft())
+                    size += len(chunks[-1])
+                    remaining -= 1
+                self._batch = "".join(chunks).encode()
+                self._file.append(self._batch)
+            self.written_bytes += len(self._batch)
+            self.written_lines += self._batch.count(b"\n")
+            self._batch = b""

@@ -27,7 +27,6 @@ from kvstore.extensions.consul.check_definitions import (
     CheckRequest,
     registry_check_name,
 )
-from kvstore.extensions.consul.check_output import consul_output
 from kvstore.extensions.consul.model.services import (
     KEY,
     MAINTENANCE_FIELDS,
@@ -38,6 +37,7 @@ from kvstore.extensions.consul.model.services import (
     status_of,
 )
 from kvstore.model.checks.limits import CHECKS_MAX
+from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.instances import Instance, Reason, Status, ValidationError, consul_status
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
 from kvstore.model.times import milliseconds, rfc3339
@@ -61,6 +61,7 @@ __all__ = (
     "maintenance_of",
     "with_check",
     "without_check",
+    "consul_output",
 )
 
 EXPIRED: Final = "TTL expired"
@@ -466,3 +467,38 @@ def in_node_maintenance(instance: Instance) -> bool:
 
 def _without_key(extra: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in extra.items() if name != KEY}
+
+
+# ---- check output -------------------------------------------------------------------------------
+# Formats stored check output as Consul does.
+#
+# Members store a summary line, followed by any details such as the response body.
+
+
+def consul_output(definition: CheckDefinition, check: Check | None, stored: str) -> str:
+    """Returns the output that Consul clients see. `check` is set if the cluster runs the check."""
+    summary, _, details = stored.partition("\n")
+    if check is None:
+        if definition.kind == "http" and summary.startswith("HTTP "):
+            return f"{summary} Output: {_truncate(details, definition.output_max)}"
+        if definition.kind == "script" and summary.startswith("exit code "):
+            stored = details
+        captured = _truncate(stored, definition.output_max)
+        if captured == stored:
+            return stored
+        return f"{captured} ... (captured {definition.output_max} of {len(stored.encode())} bytes)"
+    match check.probe:
+        case HttpProbe(url, method) if summary.startswith("HTTP "):
+            body = _truncate(details, definition.output_max)
+            return f"HTTP {method} {url}: {summary.removeprefix('HTTP ')} Output: {body}"
+        case TcpProbe(target, use_tls) if summary.endswith(" connections"):
+            return f"{'TCP+TLS' if use_tls else 'TCP'} connect {target}: Success"
+        case GrpcProbe(target, service) if summary == "gRPC health: SERVING":
+            return f"gRPC check {target}{'/' if service else ''}{service}: success"
+    return stored
+
+
+def _truncate(text: str, max_bytes: int) -> str:
+    if max_bytes <= 0:
+        return text
+    return text.encode(errors="replace")[:max_bytes].decode(errors="ignore")

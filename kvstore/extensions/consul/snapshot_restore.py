@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_states import (
@@ -23,7 +23,6 @@ from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.model.services import node_of
 from kvstore.extensions.consul.node_keys import NodeKeys
-from kvstore.extensions.consul.replacement import remove_entry, replace_entry, stored_value
 from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.snapshot_state import (
     PREFIXES,
@@ -36,14 +35,21 @@ from kvstore.extensions.consul.storage import unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, Reason
+from kvstore.model.instances import Instance, Reason, encode
+from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import NO_CHECKERS
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.write_path import ConflictError
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
 
-__all__ = ("Records", "Restore")
+if TYPE_CHECKING:
+    from kvstore.store.node.node import Node
+
+__all__ = ("Records", "Restore", "remove_entry", "replace_entry", "stored_value")
 
 Records = dict[tuple[bytes, bytes], Record]
 """Records by kind and name."""
@@ -234,3 +240,46 @@ def _is_same(current: Record, saved: Record) -> bool:
 def _query_name(record: Record) -> str:
     query = stored_query(record.value)
     return query["Name"] if query is not None else ""
+
+
+# ---- replacement --------------------------------------------------------------------------------
+# Writes an instance exactly as given, as a restore needs, instead of merging it with the stored one
+# as a registration does.
+
+
+def stored_value(instance: Instance) -> bytes:
+    """Encodes an instance that has been stored before. Raises `ValidationError`."""
+    return encode(instance, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES)
+
+
+async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instance) -> bool:
+    """Replaces `entry` and its lease in one revision, granting the instance's lease if it has one.
+    Returns False if the stored instance is no longer `entry`."""
+    put = BatchItem(
+        instance_key(instance.name),
+        ABSENT if entry is None else entry.revision,
+        BatchAction.PUT_NEW_LEASE if instance.lease else BatchAction.PUT_KEEP,
+        stored_value(instance),
+        instance.lease,
+        instance.ttl_s + instance.grace_s,
+        instance.reason.line,
+    )
+    if entry is not None and entry.lease and not instance.lease:
+        create = put._replace(expected_mod=ABSENT)
+        return await _submit(node, _deletion(entry, instance.reason), create)
+    return await _submit(node, put)
+
+
+async def remove_entry(node: Node, entry: CatalogEntry, reason: Reason) -> bool:
+    """Removes an instance. Returns False if it is no longer `entry`."""
+    return await _submit(node, _deletion(entry, reason))
+
+
+def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
+    key = instance_key(entry.name)
+    return BatchItem(key, entry.revision, BatchAction.DELETE, reason=reason.line)
+
+
+async def _submit(node: Node, *items: BatchItem) -> bool:
+    result = await node.submit_batch(items, principal=PRINCIPAL.get())
+    return all(each.failure == BatchFailure.NONE for each in result.outcomes)

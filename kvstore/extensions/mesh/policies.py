@@ -6,17 +6,26 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from kvstore.extensions.mesh.access import (
     AuthorizationPolicy,
+    AuthorizationRule,
+    Condition,
     MutualTls,
     PeerAuthentication,
     RequestAuthentication,
+    Source,
 )
-from kvstore.extensions.mesh.common_types import Labels, matchable_labels, matches_labels
+from kvstore.extensions.mesh.common_types import (
+    Labels,
+    Match,
+    StringMatch,
+    matchable_labels,
+    matches_labels,
+)
 from kvstore.extensions.mesh.egress_policy import EgressPolicy
 from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.gateway import Gateway
@@ -25,7 +34,6 @@ from kvstore.extensions.mesh.gateway_api.backend_tls import client_certificates_
 from kvstore.extensions.mesh.gateway_api.targeting import target_gateways
 from kvstore.extensions.mesh.manifest_parser import reread
 from kvstore.extensions.mesh.merging import with_delegates
-from kvstore.extensions.mesh.mesh_defaults import with_domains, with_retries
 from kvstore.extensions.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, MESH, DocumentName, Scope, covers
 from kvstore.extensions.mesh.registry_entries import (
@@ -34,11 +42,20 @@ from kvstore.extensions.mesh.registry_entries import (
     Resolution,
     ServiceEntry,
 )
-from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, VirtualService
+from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Retries, VirtualService
 from kvstore.extensions.mesh.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-__all__ = ("Caller", "Choice", "Hidden", "HostIndex", "Policies", "SelectorIndex")
+__all__ = (
+    "Caller",
+    "Choice",
+    "Hidden",
+    "HostIndex",
+    "Policies",
+    "SelectorIndex",
+    "with_domains",
+    "with_retries",
+)
 
 SelectorT = TypeVar(
     "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, EgressPolicy
@@ -237,3 +254,102 @@ def _resolve_ambiguous_hosts(documents: list[AnyDocument], scope: Scope) -> list
     )
     scope = scope._replace(foreign=foreign)
     return [reread(each, scope) if each.guessed & foreign else each for each in documents]
+
+
+# ---- mesh defaults ------------------------------------------------------------------------------
+# Applies MeshConfig defaults to other resources.
+
+
+def with_retries(
+    documents: list[Document[VirtualService]], retries: Retries | None
+) -> list[Document[VirtualService]]:
+    """Sets the default retry policy on all routes that specify none."""
+    if retries is None:
+        return documents
+    return [replace(each, spec=_with_default_retries(each.spec, retries)) for each in documents]
+
+
+def _with_default_retries(spec: VirtualService, retries: Retries) -> VirtualService:
+    # Compare by identity: a route that explicitly sets the default values has an equal but distinct
+    # object.
+    http = (
+        replace(route, retries=retries) if route.retries is DEFAULT_RETRIES else route
+        for route in spec.http
+    )
+    return replace(spec, http=tuple(http))
+
+
+# ---- trust domain aliases -----------------------------------------------------------------------
+
+_PARTS: Final = 5
+"""Number of slash-separated segments in an identity: `cluster.local/ns/shop/sa/order`."""
+
+
+def with_domains(
+    documents: list[Document[AuthorizationPolicy]], domains: tuple[str, ...]
+) -> list[Document[AuthorizationPolicy]]:
+    """Extends rules that name one of these trust domains to match all of them."""
+    if len(domains) == 1:
+        return documents
+    return [
+        replace(
+            each,
+            spec=replace(
+                each.spec, rules=tuple(_with_aliases(rule, domains) for rule in each.spec.rules)
+            ),
+        )
+        for each in documents
+    ]
+
+
+def _with_aliases(rule: AuthorizationRule, domains: tuple[str, ...]) -> AuthorizationRule:
+    return replace(
+        rule,
+        sources=tuple(_source(each, domains) for each in rule.sources),
+        conditions=tuple(_condition(each, domains) for each in rule.conditions),
+    )
+
+
+def _source(found: Source, domains: tuple[str, ...]) -> Source:
+    return replace(
+        found,
+        principals=_identities(found.principals, domains),
+        not_principals=_identities(found.not_principals, domains),
+        trust_domains=_trust_domains(found.trust_domains, domains),
+        not_trust_domains=_trust_domains(found.not_trust_domains, domains),
+    )
+
+
+def _condition(found: Condition, domains: tuple[str, ...]) -> Condition:
+    expand = {"source.principal": _identities, "source.trustDomain": _trust_domains}.get(found.key)
+    if expand is None:
+        return found
+    return found._replace(
+        values=expand(found.values, domains), not_values=expand(found.not_values, domains)
+    )
+
+
+def _identities(found: Iterable[StringMatch], domains: tuple[str, ...]) -> tuple[StringMatch, ...]:
+    """Returns the principal matchers, each followed by its equivalents in the other domains."""
+    return tuple(dict.fromkeys(it for each in found for it in (each, *_aliases(each, domains))))
+
+
+def _aliases(found: StringMatch, domains: tuple[str, ...]) -> Iterator[StringMatch]:
+    first, slash, rest = found.text.partition("/")
+    if found.how is Match.SUFFIX:
+        # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
+        is_complete = found.text.count("/") == _PARTS - 1 and first != ""
+        if is_complete and any(each.endswith(first) for each in domains):
+            yield from (StringMatch(Match.EXACT, f"{each}/{rest}") for each in domains)
+    elif slash and first in domains:
+        yield from (StringMatch(found.how, f"{each}/{rest}") for each in domains)
+
+
+def _trust_domains(
+    found: Iterable[StringMatch], domains: tuple[str, ...]
+) -> tuple[StringMatch, ...]:
+    """Returns the trust domain matchers with their equivalents for the other domains."""
+    matchers = dict.fromkeys(found)
+    if any(each.how is Match.EXACT and each.text in domains for each in matchers):
+        matchers |= dict.fromkeys(StringMatch(Match.EXACT, each) for each in domains)
+    return tuple(matchers)

@@ -61,7 +61,6 @@ from kvstore.frontends.dns.names import (
 )
 from kvstore.frontends.dns.records import Record
 from kvstore.frontends.dns.settings import DnsSettings
-from kvstore.frontends.dns.txt_records import full_txt, node_txt, summary_txt
 from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
@@ -78,6 +77,9 @@ __all__ = (
     "Instances",
     "RandomBits",
     "Services",
+    "full_txt",
+    "node_txt",
+    "summary_txt",
 )
 
 GATEWAY: Final = "gateway"
@@ -591,3 +593,43 @@ def _address_name(parsed: ParsedName, packed: bytes) -> bytes:
     consul = parsed.zone.kind is ZoneKind.CONSUL
     label = hex_label(packed) if consul else address_label(packed)
     return bytes((len(label),)) + label + parsed.domain
+
+
+# ---- txt records --------------------------------------------------------------------------------
+# The strings in the TXT records of nodes, services and instances.
+
+
+def node_txt(fields: Mapping[str, Any]) -> list[str]:
+    """Formats node metadata as TXT strings. As in Consul, keys starting with `rfc1035-` yield only
+    the value, and backquotes are otherwise doubled (RFC 1464)."""
+    meta = fields.get("meta")
+    return [
+        str(text) if name.lower().startswith("rfc1035-") else f"{name}={text}".replace("`", "``")
+        for name, text in (meta.items() if isinstance(meta, dict) else ())
+    ]
+
+
+def summary_txt(instance: Instance) -> list[str]:
+    """Returns an instance's attributes for its service's TXT record (RFC 1464)."""
+    fields = [f"id={instance.id}", f"address={instance.address}"]
+    if instance.port:
+        fields.append(f"port={instance.port}")
+    fields.append(f"status={instance.status}")
+    for name in ("version", "zone", "region"):
+        value = getattr(instance, name)
+        if value:
+            fields.append(f"{name}={value}")
+    if instance.stale:
+        fields.append("stale=true")
+    return fields
+
+
+def full_txt(instance: Instance) -> list[str]:
+    """Returns the attributes for an instance's own TXT record, including tags and metadata."""
+    return [
+        *summary_txt(instance),
+        *(f"port.{name}={port}" for name, port in instance.ports.items()),
+        f"weight={instance.weight}",
+        *(f"tag={tag}" for tag in instance.tags),
+        *(f"meta.{name}={value}" for name, value in instance.metadata.items()),
+    ]

@@ -3,39 +3,49 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+import json
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import cast
+from typing import Final, NamedTuple, cast
 
-from aiohttp import web
+from aiohttp import WSMsgType, web
 from google.protobuf.message import Message
 
+import kvstore.pb.rpc_pb2
+import kvstore.pb.v3election_pb2
+import kvstore.pb.v3lock_pb2  # noqa: F401
 from kvstore.base.audit_notes import note_api, note_error, note_kind
-from kvstore.errors import PERMISSION_DENIED, Code, EtcdError, detach
+from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
-from kvstore.frontends.etcd_json.paths import READ_ONLY_PATHS, JsonRoute, find_routes
 from kvstore.frontends.etcd_json.request import BodyReader, caller_of
-from kvstore.frontends.etcd_json.response import (
-    OK_HEADERS,
-    error_response,
-    error_text,
-    stream_error_response,
-)
-from kvstore.frontends.etcd_json.websockets import accept, authorize, text_messages
-from kvstore.frontends.grpc.call import BidiMethod, MethodTable, StreamMethod, UnaryMethod
+from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.http2.messages import too_large
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
+from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES
 from kvstore.security.settings import certificate_user
 
-__all__ = ("EtcdJsonApi",)
+__all__ = (
+    "EtcdJsonApi",
+    "READ_ONLY_PATHS",
+    "JsonRoute",
+    "find_routes",
+    "OK_HEADERS",
+    "TYPE_HEADERS",
+    "error_text",
+    "error_response",
+    "stream_error_response",
+    "accept",
+    "authorize",
+    "text_messages",
+)
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
 _NOT_POST = EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
@@ -240,3 +250,208 @@ async def _yielding(parts: Iterator[str]) -> AsyncIterator[str]:
 
 async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:
     return web.Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": "/v3/"})
+
+
+# ---- paths --------------------------------------------------------------------------------------
+# Maps JSON API paths to gRPC methods.
+
+
+_PATHS: Mapping[str, Mapping[str, str]] = {
+    "etcdserverpb.KV": {
+        "kv/range": "Range",
+        "kv/put": "Put",
+        "kv/deleterange": "DeleteRange",
+        "kv/txn": "Txn",
+        "kv/compaction": "Compact",
+    },
+    "etcdserverpb.Watch": {"watch": "Watch"},
+    "etcdserverpb.Lease": {
+        "lease/grant": "LeaseGrant",
+        "lease/revoke": "LeaseRevoke",
+        "lease/keepalive": "LeaseKeepAlive",
+        "lease/timetolive": "LeaseTimeToLive",
+        "lease/leases": "LeaseLeases",
+        # Legacy paths from etcd 3.2.
+        "kv/lease/revoke": "LeaseRevoke",
+        "kv/lease/timetolive": "LeaseTimeToLive",
+        "kv/lease/leases": "LeaseLeases",
+    },
+    "etcdserverpb.Cluster": {
+        "cluster/member/add": "MemberAdd",
+        "cluster/member/remove": "MemberRemove",
+        "cluster/member/update": "MemberUpdate",
+        "cluster/member/list": "MemberList",
+        "cluster/member/promote": "MemberPromote",
+    },
+    "etcdserverpb.Maintenance": {
+        "maintenance/alarm": "Alarm",
+        "maintenance/status": "Status",
+        "maintenance/defragment": "Defragment",
+        "maintenance/hash": "Hash",
+        "maintenance/hashkv": "HashKV",
+        "maintenance/snapshot": "Snapshot",
+        "maintenance/transfer-leadership": "MoveLeader",
+        "maintenance/downgrade": "Downgrade",
+    },
+    "etcdserverpb.Auth": {
+        "auth/enable": "AuthEnable",
+        "auth/disable": "AuthDisable",
+        "auth/status": "AuthStatus",
+        "auth/authenticate": "Authenticate",
+        "auth/user/add": "UserAdd",
+        "auth/user/get": "UserGet",
+        "auth/user/list": "UserList",
+        "auth/user/delete": "UserDelete",
+        "auth/user/changepw": "UserChangePassword",
+        "auth/user/grant": "UserGrantRole",
+        "auth/user/revoke": "UserRevokeRole",
+        "auth/role/add": "RoleAdd",
+        "auth/role/get": "RoleGet",
+        "auth/role/list": "RoleList",
+        "auth/role/delete": "RoleDelete",
+        "auth/role/grant": "RoleGrantPermission",
+        "auth/role/revoke": "RoleRevokePermission",
+    },
+    "v3lockpb.Lock": {"lock/lock": "Lock", "lock/unlock": "Unlock"},
+    "v3electionpb.Election": {
+        "election/campaign": "Campaign",
+        "election/proclaim": "Proclaim",
+        "election/leader": "Leader",
+        "election/observe": "Observe",
+        "election/resign": "Resign",
+    },
+}
+"""Method names by service and by path below `/v3/`. As in etcd, RangeStream has no path."""
+
+READ_ONLY_PATHS: Final = frozenset(
+    (
+        *("kv/range", "watch", "lease/timetolive", "lease/leases"),
+        *("kv/lease/timetolive", "kv/lease/leases"),
+        *("cluster/member/list", "maintenance/status", "maintenance/hash", "maintenance/hashkv"),
+        *("auth/status", "auth/authenticate", "auth/user/get", "auth/user/list"),
+        *("auth/role/get", "auth/role/list", "election/leader", "election/observe"),
+    )
+)
+"""Paths that are read-only for every request."""
+
+
+class JsonRoute(NamedTuple):
+    """A method with its request and response types."""
+
+    method: Method
+    request: type[Message]
+    response: type[Message]
+
+
+def find_routes(table: MethodTable) -> dict[str, JsonRoute]:
+    """Returns the routes of all methods in the table, keyed by the path below `/v3/`."""
+    routes = {}
+    for service, paths in _PATHS.items():
+        for path, name in paths.items():
+            grpc_path = f"/{service}/{name}"
+            if (method := table.get(grpc_path)) is not None:
+                routes[path] = JsonRoute(method, *message_types(grpc_path))
+    return routes
+
+
+# ---- response -----------------------------------------------------------------------------------
+# Maps call results to HTTP statuses, headers and JSON errors.
+
+
+TYPE_HEADERS: Mapping[str, str] = {"Content-Type": "application/json"}
+OK_HEADERS: Mapping[str, str] = {
+    **TYPE_HEADERS,
+    "Grpc-Metadata-Content-Type": "application/grpc",
+}
+
+_CLIENT_CLOSED_REQUEST = 499
+_STATUS: Mapping[Code, int] = {
+    Code.OK: HTTPStatus.OK,
+    Code.CANCELLED: _CLIENT_CLOSED_REQUEST,
+    Code.UNKNOWN: HTTPStatus.INTERNAL_SERVER_ERROR,
+    Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    Code.DEADLINE_EXCEEDED: HTTPStatus.GATEWAY_TIMEOUT,
+    Code.NOT_FOUND: HTTPStatus.NOT_FOUND,
+    Code.ALREADY_EXISTS: HTTPStatus.CONFLICT,
+    Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+    Code.FAILED_PRECONDITION: HTTPStatus.BAD_REQUEST,
+    Code.ABORTED: HTTPStatus.CONFLICT,
+    Code.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
+    Code.UNIMPLEMENTED: HTTPStatus.NOT_IMPLEMENTED,
+    Code.INTERNAL: HTTPStatus.INTERNAL_SERVER_ERROR,
+    Code.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
+    Code.DATA_LOSS: HTTPStatus.INTERNAL_SERVER_ERROR,
+    Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+}
+
+
+def error_text(error: EtcdError) -> str:
+    """Returns the error as a JSON object."""
+    fields = {"code": int(error.code), "message": error.message}
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+
+
+def error_response(error: EtcdError) -> web.Response:
+    """Returns the response for a failed unary call."""
+    return _response(error, error_text(error))
+
+
+def stream_error_response(error: EtcdError) -> web.Response:
+    """Returns the response for a stream that failed before sending anything."""
+    return _response(error, f'{{"error":{error_text(error)}}}\n')
+
+
+def _response(error: EtcdError, text: str) -> web.Response:
+    headers = dict(TYPE_HEADERS)
+    if error.code is Code.UNAUTHENTICATED:
+        headers["WWW-Authenticate"] = error.message
+    return web.Response(status=_STATUS[error.code], headers=headers, body=text.encode())
+
+
+# ---- websockets ---------------------------------------------------------------------------------
+# WebSocket support for the JSON API, which lets browsers use streaming methods.
+
+
+_PROTOCOL = "Bearer"
+_TOKEN_COOKIE = "token"
+_ORIGIN_DENIED = EtcdError(
+    Code.PERMISSION_DENIED,
+    "kvstore: WebSocket connections from this origin are not allowed; see --cors",
+)
+_NO_TEXT = EtcdError(Code.INVALID_ARGUMENT, "json: WebSocket messages must be text")
+
+
+def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]) -> CallerInfo:
+    """Checks the origin and returns the caller with its token. Raises EtcdError for a disallowed
+    origin.
+
+    Browsers cannot set headers on a WebSocket, so the token is sent as the subprotocol `Bearer,
+    <token>` or as a cookie. They also let any page connect, so the server must check the origin.
+    """
+    origin = request.headers.get("Origin")
+    if origin is not None and origins and "*" not in origins and origin not in origins:
+        raise _ORIGIN_DENIED
+    scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
+    token = request.cookies.get(_TOKEN_COOKIE) or (token.strip() if scheme == _PROTOCOL else "")
+    if not token:
+        return caller
+    metadata = {**caller.metadata, "authorization": f"{_PROTOCOL} {token}"}
+    return CallerInfo(metadata, caller.peer, caller.timeout_s)
+
+
+async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
+    """Completes the WebSocket handshake."""
+    socket = web.WebSocketResponse(protocols=(_PROTOCOL,), max_msg_size=max_bytes, compress=False)
+    await socket.prepare(request)
+    return socket
+
+
+async def text_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
+    """Yields the client's messages. Raises EtcdError when the client closes the socket, because it
+    stops reading too."""
+    async for message in socket:
+        if message.type is not WSMsgType.TEXT:
+            raise _NO_TEXT
+        yield message.data.encode()
+    raise CANCELED

@@ -18,7 +18,6 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.core_counters import CoreCounters
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
 from kvstore.store.node.data.empty_start import GENESIS
@@ -60,7 +59,7 @@ from raft.messages import Message
 from raft.node import Persist, RaftNode
 from raft.types import Fetch, Role
 
-__all__ = ("MemberRuntime", "launch")
+__all__ = ("MemberRuntime", "launch", "CoreCounters")
 
 _LOG = logging.getLogger(__name__)
 _LEAVE_ELECTIONS = 3
@@ -582,3 +581,36 @@ class _History:
 
     def peek(self) -> StateView:
         return self._machine().peek()
+
+
+# ---- core counters ------------------------------------------------------------------------------
+# Exports the counters of `MemberCore` as metrics, so that the core does not depend on metrics.
+
+
+class CoreCounters:
+    """Tracks the last exported values, because a metric counter can only be incremented."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._counters = (
+            metrics.leader_changes,
+            metrics.proposals_failed,
+            metrics.slow_reads,
+            metrics.reads_failed,
+            metrics.slow_apply,
+        )
+        self._exported = (0, 0, 0, 0, 0)
+
+    def export(self, core: MemberCore) -> None:
+        """Adds the core's increments since the last call to the metrics."""
+        current = (
+            core.leader_changes,
+            core.failed_proposals,
+            core.rounds.slow,
+            core.rounds.failed,
+            core.applier.slow,
+        )
+        if current == self._exported:
+            return
+        for counter, now, before in zip(self._counters, current, self._exported, strict=True):
+            counter.inc(now - before)
+        self._exported = current

@@ -30,6 +30,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -56,7 +57,6 @@ from kvstore.store.node.read_index import ReadRounds
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.node.stages import StageRecorder
 from kvstore.store.node.timing import Timing, timeout_error
-from kvstore.store.node.work import Work
 from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as, expiry_payload
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
@@ -641,3 +641,24 @@ class MemberCore:
             voters=self.raft.conf.voters,
             connected_since=self._connected_since,
         )
+
+
+# ---- work ---------------------------------------------------------------------------------------
+# The output of one step of a member: the I/O that its driver must perform.
+
+
+@dataclass(slots=True)
+class Work:
+    """The I/O that one turn requests."""
+
+    messages: list[Message]
+    """Messages to send now."""
+    persist: Persist | None
+    """The state to persist, after which the driver calls `persisted`. If it has a `snapshot`, the
+    driver first installs that and calls `installed`, which returns the batch to write."""
+    batch: WalBatch | None
+    """`persist` encoded for the WAL, or None if a snapshot must be installed first."""
+    snapshot_targets: list[int]
+    """The peers that need a snapshot. The outcome is reported to `raft.report_snapshot`."""
+    fetches: list[Fetch]
+    """The entries to read from the WAL and pass to `raft.fetched`."""

@@ -15,28 +15,26 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
-from kvstore.errors import EtcdError
+from kvstore.errors import LEADER_CHANGED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
-from kvstore.store.node.election_retries import ElectionRetry
 from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
 from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.lifecycle import MemberRuntime, launch
-from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
+from kvstore.store.node.limits import LARGE_RESPONSE_BYTES, MAX_RESPONSES_IN_THREAD_BYTES
 from kvstore.store.node.maintenance import BackgroundTasks
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.member_hooks import Overlay
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
 from kvstore.store.node.pending_renewals import PendingRenewals
-from kvstore.store.node.range_responses import LargeResponses
 from kvstore.store.node.range_streams import range_chunks
 from kvstore.store.node.read_queue import Caller, Read, Reading
 from kvstore.store.node.results import (
@@ -49,6 +47,7 @@ from kvstore.store.node.results import (
     encode_header,
 )
 from kvstore.store.node.status import KeyCount, status_of
+from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import PeerNetwork
 from kvstore.store.node.users import Users, is_denied
 from kvstore.store.statemachine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
@@ -59,7 +58,7 @@ from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.watch.hub import WatchHub
 
-__all__ = ("CommandKind", "Node")
+__all__ = ("CommandKind", "Node", "ElectionRetry", "LargeResponses")
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -628,3 +627,67 @@ class Node:
     def free_disk_bytes(self) -> int:
         """Returns the last measured free space on this member's fullest disk."""
         return self.running.space.free_bytes
+
+
+# ---- election retries ---------------------------------------------------------------------------
+# Retries linearizable reads that a leader change interrupts.
+#
+# Only etcd's clients do that themselves. Writes and renewals need no retry here: `proposals`
+# proposes lost entries again, and `lease_calls` forwards renewals to the new leader.
+
+
+class ElectionRetry:
+    """One read, which `start` sends again until it has a result that no election caused."""
+
+    __slots__ = ("_deadline", "_done", "_send", "_timeout_s")
+
+    def __init__(
+        self, send: Callable[[Done[Any]], None], done: Done[Any], timeout_s: float
+    ) -> None:
+        """`timeout_s` limits the retries, counted from the first interruption."""
+        self._send = send
+        self._done = done
+        self._timeout_s = timeout_s
+        self._deadline = 0.0
+
+    def start(self) -> None:
+        """Sends the read."""
+        self._send(self._finished)
+
+    def _finished(self, value: Any, error: EtcdError | None) -> None:
+        if error is not None and error == LEADER_CHANGED:
+            loop = asyncio.get_running_loop()
+            self._deadline = self._deadline or loop.time() + self._timeout_s
+            if loop.time() < self._deadline:
+                loop.call_soon(self.start)
+                return
+        self._done(value, error)
+
+
+# ---- range responses ----------------------------------------------------------------------------
+# Assembles the response to a range request from its chunks.
+
+
+class LargeResponses:
+    """Joins large responses in a thread, because 200 MB would block the event loop for 0.1 s."""
+
+    def __init__(self, worker: Callable[[], Worker]) -> None:
+        self._worker = worker
+        self._in_flight_bytes = 0
+
+    def join(self, parts: tuple[bytes, ...], size: int, done: Done[bytes]) -> None:
+        """Passes the joined parts to `done`, or an error if too many bytes are being joined."""
+        if self._in_flight_bytes and self._in_flight_bytes + size > MAX_RESPONSES_IN_THREAD_BYTES:
+            done(None, TOO_MANY_REQUESTS)
+            return
+        self._in_flight_bytes += size
+        self._worker().submit(lambda: b"".join(parts), partial(self._joined, size, done))
+
+    def _joined(
+        self, size: int, done: Done[bytes], response: Any, failure: BaseException | None
+    ) -> None:
+        self._in_flight_bytes -= size
+        if failure is None:
+            done(response, None)
+        else:  # The only possible failure is running out of memory.
+            done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))

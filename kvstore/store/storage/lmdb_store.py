@@ -30,6 +30,8 @@ from kvstore.store.storage.fault_points import store_point
 from kvstore.store.storage.limits import (
     MAP_BYTES_MIN,
     MAP_QUOTA_FACTOR,
+    PREALLOCATE_BYTES_MAX,
+    PREALLOCATE_BYTES_MIN,
     READERS_MAX,
     SPARE_TXNS,
 )
@@ -37,10 +39,9 @@ from kvstore.store.storage.lmdb_engine import engine_version, open_file, table_n
 from kvstore.store.storage.lmdb_image import LmdbImage
 from kvstore.store.storage.lmdb_txn import LmdbLongTxn, LmdbReadTxn, LmdbTable, LmdbWriteTxn
 from kvstore.store.storage.page_cache import WriteBack
-from kvstore.store.storage.preallocation import Preallocator
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
-__all__ = ("LmdbStore", "truncation_error", "tail_name")
+__all__ = ("LmdbStore", "truncation_error", "tail_name", "Preallocator")
 
 _CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
@@ -375,3 +376,42 @@ def _write_all(fd: int, data: bytes) -> None:
     written = 0
     while written < len(data):
         written += os.write(fd, memoryview(data)[written:])
+
+
+# ---- preallocation ------------------------------------------------------------------------------
+# Preallocates the store file one page at a time, ahead of LMDB.
+#
+# Linux caches a file in folios whose size matches the write that created them. LMDB writes up to
+# 256 KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux
+# 6.16), writing one page iterates over every block in its folio. With a million keys, that cost 2
+# µs of a 17 µs put (`python -m benchmarks.applying --keys 1000000`). This module therefore writes
+# each page individually before LMDB uses it.
+
+
+class Preallocator:
+    """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
+
+    def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
+        self._path = path
+        self._page: Final = bytes(page_bytes)
+        self._used_bytes = used_bytes
+        self._end = 0
+
+    def extend(self, used_bytes: int) -> None:
+        """Preallocates beyond `used_bytes`. The store must not be written until this returns."""
+        grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
+        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
+        if self._end < used_bytes + ahead // 2:
+            # This is only an optimization. If the disk is full, the next commit reports it.
+            with contextlib.suppress(OSError):
+                self._write_until(used_bytes + ahead)
+
+    def _write_until(self, end: int) -> None:
+        fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            # Never overwrite the store or pages that are already preallocated.
+            self._end = max(os.fstat(fd).st_size, self._used_bytes)
+            while self._end < end:
+                self._end += os.pwrite(fd, self._page, self._end)
+        finally:
+            os.close(fd)

@@ -14,6 +14,7 @@ manages the files.
 from __future__ import annotations
 
 import sys
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +26,7 @@ import msgpack
 from kvstore.store.storage.disk import Disk, make_directory
 from kvstore.store.storage.errors import DiskError, WalExistsError
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.limits import ENTRIES_RECORD_BYTES, SEGMENT_BYTES
+from kvstore.store.storage.limits import ENTRIES_RECORD_BYTES, SEGMENT_BYTES, SIZE_MARK_BYTES
 from kvstore.store.storage.wal_format import (
     HEAD,
     HEADER_BYTES,
@@ -35,7 +36,6 @@ from kvstore.store.storage.wal_format import (
     padded,
     parse_name,
 )
-from kvstore.store.storage.wal_growth import SizeMarks
 from kvstore.store.storage.wal_index import LogIndex
 from kvstore.store.storage.wal_reader import LogReader
 from kvstore.store.storage.wal_scan import TornTail, WalIdentity, scan_log
@@ -43,7 +43,7 @@ from kvstore.store.storage.wal_writer import SegmentWriter
 from raft.terms import Terms
 from raft.types import EMPTY_HARD_STATE, Entry, Filed, HardState
 
-__all__ = ("RecoveredLog", "Wal", "WalBatch", "WalIdentity", "log_exists")
+__all__ = ("RecoveredLog", "Wal", "WalBatch", "WalIdentity", "log_exists", "SizeMarks")
 
 _INTERRUPTED: Final = "an earlier operation was interrupted"
 _FAILED: Final = "an earlier operation failed: {}"
@@ -388,3 +388,46 @@ class Wal:
             hard_state=hard_state,
             restart=restart,
         )
+
+
+# ---- wal growth ---------------------------------------------------------------------------------
+# Tracks the WAL bytes written since a given entry, to decide when a snapshot is due.
+
+
+_RESOLUTION: Final = 2048
+"""Marks are at least 1/this of the log's size apart, which bounds their number."""
+
+
+class SizeMarks:
+    """A sparse map from entry index to byte offset, with a mark about every SIZE_MARK_BYTES."""
+
+    def __init__(self, marks: Sequence[tuple[int, int]] = (), total_bytes: int = 0) -> None:
+        self._indexes = [index for index, _ in marks]
+        self._offsets = [offset for _, offset in marks]
+        self._total_bytes = total_bytes
+
+    def add(self, first_index: int, size_bytes: int) -> None:
+        """Accounts for a record that starts at entry `first_index` (0 if it has no entries)."""
+        if first_index:
+            offsets = self._offsets
+            while self._indexes and self._indexes[-1] > first_index:
+                self._indexes.pop()
+                offsets.pop()
+            if not offsets or self._total_bytes - offsets[-1] >= max(
+                SIZE_MARK_BYTES, (self._total_bytes - offsets[0]) // _RESOLUTION
+            ):
+                self._indexes.append(first_index)
+                offsets.append(self._total_bytes)
+        self._total_bytes += size_bytes
+
+    def since(self, index: int) -> int:
+        """Returns the size of the records after entry `index`.
+
+        The result may be too high by SIZE_MARK_BYTES or 0.1%. Later calls must not pass a lower
+        index.
+        """
+        if not self._indexes:
+            return 0
+        before = max(bisect_right(self._indexes, index + 1) - 1, 0)
+        del self._indexes[:before], self._offsets[:before]
+        return self._total_bytes - self._offsets[0]

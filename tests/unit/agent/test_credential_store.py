@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448
 
 from kvstore.extensions.mesh.agent.gateway.credential_store import CredentialStore
-from kvstore.extensions.mesh.agent.gateway.reporting import with_report
+from kvstore.extensions.mesh.agent.gateway.gateway import with_report
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport
 from kvstore.model.limits import METADATA_BYTES_MAX

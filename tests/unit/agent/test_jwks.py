@@ -14,17 +14,15 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.mesh.agent.jwks import discovery, limits
-from kvstore.extensions.mesh.agent.jwks.address_policy import (
-    AddressScope,
-    ForbiddenAddressError,
-    scope_of,
-)
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.agent.jwks.discovery import (
+    AddressScope,
+    ForbiddenAddressError,
     KeyFetchError,
     NoKeysError,
     fetch_key_set,
     find_keys,
+    scope_of,
 )
 from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS

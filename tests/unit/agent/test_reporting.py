@@ -13,7 +13,7 @@ from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy import limits
-from kvstore.extensions.mesh.agent.envoy.reporting import run_reporter
+from kvstore.extensions.mesh.agent.envoy.proxied_instance import run_reporter
 from kvstore.extensions.mesh.traffic_stats import (
     REPORTS_PREFIX,
     WATCHERS_PREFIX,

@@ -23,9 +23,9 @@ from kvstore.agent.config import (
     ServiceConfig,
     check_commands,
 )
-from kvstore.extensions.mesh.agent.shared_proxy.admin_cache import AdminCache
 from kvstore.extensions.mesh.agent.shared_proxy.names import prefixed, rename
 from kvstore.extensions.mesh.agent.shared_proxy.relay import Node, RequestSplitter
+from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import AdminCache
 from kvstore.extensions.mesh.envoy.names import PASSTHROUGH, PROXY
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation

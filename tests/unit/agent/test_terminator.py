@@ -12,8 +12,11 @@ import pytest
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy import terminator as terminator_module
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
-from kvstore.extensions.mesh.agent.envoy.sockets import ConnectionAddresses, reset_connections
-from kvstore.extensions.mesh.agent.envoy.terminator import ConnectionTerminator
+from kvstore.extensions.mesh.agent.envoy.terminator import (
+    ConnectionAddresses,
+    ConnectionTerminator,
+    reset_connections,
+)
 from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
 from tests.unit.store.node.on_loop import on_loop
 

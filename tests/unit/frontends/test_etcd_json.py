@@ -18,10 +18,9 @@ from google.protobuf import json_format
 from kvstore.base import request_budget
 from kvstore.base.metrics import Metrics
 from kvstore.errors import Code, EtcdError
-from kvstore.frontends.etcd_json.api import EtcdJsonApi
+from kvstore.frontends.etcd_json.api import EtcdJsonApi, find_routes
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
-from kvstore.frontends.etcd_json.paths import find_routes
 from kvstore.frontends.etcd_json.request import ObjectSplitter
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.health import HealthChecks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.server.access import allowed_hosts, allowed_origins
+from kvstore.server.config import allowed_hosts, allowed_origins
 from kvstore.server.settings import read_settings
 
 

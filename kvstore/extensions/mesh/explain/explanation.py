@@ -3,45 +3,75 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
+from kvstore.extensions.mesh.access import Action
+from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, protocol_of
+from kvstore.extensions.mesh.credential_references import backend_references, listener_references
+from kvstore.extensions.mesh.endpoint_slices import targets_of
+from kvstore.extensions.mesh.envoy.backends import Backend, backend_of, slice_port
+from kvstore.extensions.mesh.envoy.detection import (
+    Detection,
+    detection_at,
+    detection_of,
+    fallback_policies,
+    outbound_obstacle,
+    port_name,
+    service_port,
+    token_obstacle,
+)
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.envoy.push_context import PushContext, TranslationContext, is_in_mesh
+from kvstore.extensions.mesh.envoy.push_context import (
+    GATEWAY,
+    PushContext,
+    TranslationContext,
+    is_in_mesh,
+)
 from kvstore.extensions.mesh.explain.access import ConnectionAnalysis
-from kvstore.extensions.mesh.explain.credentials import gateways_of, unusable_credentials
 from kvstore.extensions.mesh.explain.descriptions import describe_traffic_policy
-from kvstore.extensions.mesh.explain.endpoint_slices import slice_findings
 from kvstore.extensions.mesh.explain.enforcers import RequestCheck
-from kvstore.extensions.mesh.explain.findings import ExplainFinding
-from kvstore.extensions.mesh.explain.protocol import protocol
+from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.routes import RouteSummary, missing, summarize_routes
-from kvstore.extensions.mesh.explain.tokens import tokens
+from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
 from kvstore.extensions.mesh.explain.verdicts import Verdict, finding_of
-from kvstore.extensions.mesh.gateway import Server
+from kvstore.extensions.mesh.gateway import Gateway, Server
+from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gateways
 from kvstore.extensions.mesh.gateway_selection import why_unserved
+from kvstore.extensions.mesh.issuers import parse_key_status
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.merging import traffic_policy_of
 from kvstore.extensions.mesh.model import AnyDocument, Document
 from kvstore.extensions.mesh.names import Host, covers
-from kvstore.extensions.mesh.policies import Caller, Hidden
+from kvstore.extensions.mesh.policies import Caller, Hidden, Policies
 from kvstore.extensions.mesh.precedence import (
     Routes,
     bound_to,
     destination_rule_of,
     hosts_of,
+    request_authentications_of,
     service_entry_of,
     virtual_service_of,
 )
+from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.routing import VirtualService
 from kvstore.extensions.mesh.traffic import DestinationRule
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.workloads import labels_of, service_view
+from kvstore.model.instances import ISSUERS, Instance, results_of
 from kvstore.model.names import ServiceName, ValidationError
 
-__all__ = ("Explanation", "at_gateways", "explain")
+__all__ = (
+    "Explanation",
+    "at_gateways",
+    "explain",
+    "gateways_of",
+    "unusable_credentials",
+    "slice_findings",
+    "tokens",
+    "protocol",
+)
 
 _PORT: Final = re.compile(r"(.+):([0-9]{1,5})")
 
@@ -271,3 +301,200 @@ def _gateway_lines(
             yield f"route requests for it to {format_list(dict.fromkeys(destinations))}"
         elif is_described and str(host) in destinations:
             yield f"expose it as {format_list(names)}"
+
+
+# ---- credentials --------------------------------------------------------------------------------
+# Reports credentials that gateways need for a host but cannot use.
+
+
+def gateways_of(push: PushContext) -> tuple[RunningGateway, ...]:
+    """Returns the registered gateways."""
+    return running_gateways(
+        service_view(name, service.instances(), {})
+        for name, service in push.services.items()
+        if name.service == GATEWAY
+    )
+
+
+def unusable_credentials(
+    push: PushContext, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
+) -> Iterator[ExplainFinding]:
+    """Yields a finding for each unusable credential. `listeners` are those with a route to the
+    host."""
+    running = gateways_of(push)
+    policies = push.policies
+    references = [it for it in backend_references(policies, running) if covers(it.host, host.name)]
+    for gateway, server in listeners:
+        references += listener_references(policies, gateway, server, running)
+    errors = (f"{error} ({each.document})" for each in references if (error := each.error))
+    return (ExplainFinding("certificates", False, text) for text in dict.fromkeys(errors))
+
+
+# ---- endpoint slices ----------------------------------------------------------------------------
+# Describes what EndpointSlices contribute to a Service's port.
+
+
+def slice_findings(context: TranslationContext, backend: Backend) -> Iterator[ExplainFinding]:
+    """Yields one finding for each slice of the Service."""
+    service = context.push.policies.kubernetes_by_host.get(backend.host.name)
+    if service is None:
+        return
+    for resource in context.endpoint_slices(service):
+        port = slice_port(service.spec, [resource.spec], backend.port.number)
+        targets = list(targets_of([resource.spec], port)) if port else []
+        if not targets:
+            text = f"{resource} has no endpoints for port {backend.port.number}"
+            yield ExplainFinding("endpoints", not resource.spec.endpoints, text)
+            continue
+        unready = [
+            f"{each.address} ({'terminating' if each.is_draining else 'not ready'})"
+            for each, _, _ in targets
+            if not each.is_ready
+        ]
+        ready = f"{len(targets) - len(unready)} of {len(targets)} ready"
+        text = f"{resource}: {ready} on port {targets[0].port.number}"
+        yield ExplainFinding(
+            "endpoints", True, f"{text}; {format_list(unready)}" if unready else text
+        )
+
+
+# ---- tokens -------------------------------------------------------------------------------------
+# Explains which JWT issuers the instances accept, and whose keys are missing.
+
+
+def tokens(
+    context: TranslationContext, backend: Backend, sidecars: Container[str]
+) -> Iterator[ExplainFinding]:
+    """Describes the RequestAuthentications that apply and any missing keys. `sidecars` are the
+    instances that have a sidecar."""
+    documents = {}
+    discovered: dict[str, list[Instance]] = {}
+    """The instances whose agents discover each issuer's keys."""
+    for instance in backend.instances:
+        for each in request_authentications_of(
+            context.push.policies, instance.namespace, labels_of(instance)
+        ):
+            documents[each.key] = each
+            for rule in each.spec.jwt_rules:
+                if rule.is_discovered and (is_in_mesh(instance) or str(instance.name) in sidecars):
+                    discovered.setdefault(rule.issuer, []).append(instance)
+    for document in documents.values():
+        context.depend_on(document)
+        issuers = ", ".join(rule.issuer or rule.jwks_uri for rule in document.spec.jwt_rules)
+        yield ExplainFinding("tokens", True, f"{document} verifies tokens from {issuers}")
+    for issuer, instances in discovered.items():
+        problems = ((each.id, _problem(issuer, each)) for each in instances)
+        yield from by_instance(
+            "tokens", ((id_, not problem, _describe(issuer, problem)) for id_, problem in problems)
+        )
+
+
+def _describe(issuer: str, problem: str) -> str:
+    if not problem:
+        return f"the keys of {issuer} are loaded"
+    return f"tokens from {issuer} get a 401 because its keys are not loaded: {problem}"
+
+
+def _problem(issuer: str, instance: Instance) -> str:
+    """Returns why an instance lacks the issuer's keys, or an empty string."""
+    for result in results_of(instance.check):
+        if result.name == ISSUERS:
+            by_issuer = parse_key_status(result.output)
+            if issuer in by_issuer:
+                return by_issuer[issuer]
+    return "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"
+
+
+# ---- protocol -----------------------------------------------------------------------------------
+# Explains which protocol sidecars assume for a port, and why.
+
+
+_TOPIC: Final = "protocol"
+
+
+def protocol(context: TranslationContext, backend: Backend) -> Iterator[ExplainFinding]:
+    """Yields the decision of the caller's sidecar, then whatever restricts it to HTTP."""
+    if not (backend.instances or backend.endpoints or service_port(context, backend)):
+        return
+    detection = detection_of(context, backend)
+    app_protocol = backend.port.protocol
+    if detection is None:
+        yield ExplainFinding(_TOPIC, True, f"{app_protocol}: {_declaration(context, backend)}")
+        if app_protocol.is_http:
+            return
+    # HTTP-only handling is a failure where the application probably does not speak HTTP.
+    passes = detection is not None and detection.expected is None
+    if detection:
+        reason = _reason(detection, port_name(context, backend), backend.port.number)
+        if obstacle := outbound_obstacle(context, backend, detection):
+            yield ExplainFinding(_TOPIC, passes, _http_only(reason, obstacle))
+            return
+    obstacles, is_everywhere = _inbound_obstacles(context, backend)
+    if detection and not is_everywhere:
+        server_first = ", even if the client sends nothing" if detection.is_server_first else ""
+        yield ExplainFinding(
+            _TOPIC, True, f"HTTP if detected, otherwise TCP{server_first}: {reason}"
+        )
+    for obstacle, ids in obstacles.items():
+        if not (detection and is_everywhere):
+            reason = f"the port name of {format_list(ids)} declares no protocol"
+        yield ExplainFinding(_TOPIC, passes, _http_only(reason, obstacle))
+
+
+def _declaration(context: TranslationContext, backend: Backend) -> str:
+    described = service_port(context, backend)
+    kind = "ServiceEntry" if backend.entry else "Service"
+    if described and described.is_explicit:
+        return f"the {kind} declares it"
+    name = port_name(context, backend)
+    if declares_protocol(name) and protocol_of(name) is backend.port.protocol:
+        return f"the port is named {name}"
+    return f"the {kind} does not list this port"
+
+
+def _reason(detection: Detection, name: str, number: int) -> str:
+    if detection.expected is None:
+        return "the port declares no protocol"
+    source = f"the port name {name}" if detection.is_named else f"port {number}"
+    return f"{source} suggests {detection.expected.title}"
+
+
+def _http_only(reason: str, obstacle: str) -> str:
+    return f"HTTP only, unless the port is named tcp: {reason}, and {obstacle}"
+
+
+def _inbound_obstacles(
+    context: TranslationContext, backend: Backend
+) -> tuple[dict[str, list[str]], bool]:
+    """Returns the IDs of the instances whose sidecars have no TCP fallback, by the reason, and
+    whether these are all instances."""
+    found: dict[str, list[str]] = {}
+    for each in backend.instances:
+        at, port = backend.port.at(each), backend.port.application_port(each)
+        name = next((name for name, number in each.ports.items() if number == at), None)
+        has_sidecar = is_in_mesh(each) or APP_PORTS_KEY in each.metadata
+        if name is None or not has_sidecar or detection_at(name, port) is None:
+            continue
+        if obstacle := _inbound_obstacle(context.push.policies, each, port):
+            found.setdefault(obstacle, []).append(each.id)
+    restricted = sum(map(len, found.values()))
+    return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)
+
+
+def _inbound_obstacle(policies: Policies, instance: Instance, port: int) -> str:
+    workload = policies, instance.namespace, labels_of(instance)
+    if obstacle := token_obstacle(*workload):
+        return obstacle
+    connection = Attributes(frozenset((port,)), is_http=False)
+    allows, is_denied = [], False
+    for each in fallback_policies(*workload):
+        if each.spec.dry_run or each.spec.action is Action.AUDIT:
+            continue
+        results = [evaluate(each, rule, connection) for rule in each.spec.rules]
+        if each.spec.action is Action.ALLOW:
+            allows.append(any(result is not False for result in results))
+        else:
+            is_denied = is_denied or True in results
+    if is_denied or (allows and not any(allows)):
+        return "authorization policies allow no TCP connection"
+    return ""

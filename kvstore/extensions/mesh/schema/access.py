@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.access import (
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.extensions.mesh.limits import RULES_MAX, SERVICE_ACCOUNTS_MAX
-from kvstore.extensions.mesh.names import Scope, parse_host
+from kvstore.extensions.mesh.names import DOMAIN, Scope, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -37,7 +37,6 @@ from kvstore.extensions.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.extensions.mesh.schema.identities import resolve_principal, resolve_trust_domain
 from kvstore.extensions.mesh.schema.scalars import (
     DURATION,
     FLAG,
@@ -59,7 +58,49 @@ __all__ = (
     "REQUEST_AUTHENTICATION",
     "pattern",
     "port_number",
+    "resolve_trust_domain",
+    "resolve_principal",
 )
+
+# ---- identities ---------------------------------------------------------------------------------
+# Resolves `cluster.local` in principals to the mesh's trust domain.
+#
+# Istio policies use `cluster.local` regardless of the actual trust domain. Read literally in a mesh
+# with another domain, a DENY policy would never match.
+
+
+_PARTS: Final = 5
+"""Number of slash-separated segments in an identity: `cluster.local/ns/shop/sa/order`."""
+
+
+def resolve_principal(matcher: StringMatch, domain: str) -> StringMatch:
+    """Returns the principal matcher rewritten for the given trust domain."""
+    first, slash, rest = matcher.text.partition("/")
+    if matcher.how is Match.SUFFIX:
+        # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
+        is_complete = matcher.text.count("/") == _PARTS - 1 and first != ""
+        if is_complete and DOMAIN.endswith(first):
+            return StringMatch(Match.EXACT, f"{domain}/{rest}")
+        return matcher
+    if first == DOMAIN and slash:
+        return StringMatch(matcher.how, f"{domain}/{rest}")
+    if matcher.how is Match.PREFIX and not slash and DOMAIN.startswith(first):
+        return StringMatch(Match.PREFIX, f"{domain}/")
+    return matcher
+
+
+def resolve_trust_domain(matcher: StringMatch, domain: str) -> StringMatch:
+    """Returns the trust domain matcher rewritten for the given trust domain."""
+    matches_default_domain = {
+        Match.EXACT: matcher.text == DOMAIN,
+        Match.PREFIX: DOMAIN.startswith(matcher.text),
+        Match.SUFFIX: DOMAIN.endswith(matcher.text),
+    }
+    return StringMatch(Match.EXACT, domain) if matches_default_domain.get(matcher.how) else matcher
+
+
+# ---- access -------------------------------------------------------------------------------------
+
 
 _NO_REFS: Final = tuple(
     Field(name, TEXT, "", unsupported=FIELDS["targetRefs"]) for name in ("targetRef", "targetRefs")

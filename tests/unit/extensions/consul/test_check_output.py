@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.extensions.consul.check_definitions import CheckDefinition
-from kvstore.extensions.consul.check_output import consul_output
+from kvstore.extensions.consul.check_states import consul_output
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe
 from kvstore.model.checks.target_policy import network
 from tests.unit.extensions.consul.api import serving

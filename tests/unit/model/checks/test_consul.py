@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from kvstore.extensions.consul.model.checks import check_from_consul
-from kvstore.model.checks.http_body import decode_body
+from kvstore.model.checks.probes import decode_body
 from kvstore.model.checks.spec import BadCheckError, Check, GrpcProbe, TcpProbe, to_json
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, ThresholdState
 from tests.unit.model.checks.test_probes import http, run_probe

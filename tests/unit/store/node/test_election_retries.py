@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.election_retries import ElectionRetry
+from kvstore.store.node.node import ElectionRetry
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 

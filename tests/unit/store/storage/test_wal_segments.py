@@ -7,9 +7,8 @@ import random
 import pytest
 
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import Wal
+from kvstore.store.storage.wal import SizeMarks, Wal
 from kvstore.store.storage.wal_format import parse_name
-from kvstore.store.storage.wal_growth import SizeMarks
 from raft.types import Entry, HardState
 from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write

@@ -8,28 +8,27 @@ all workloads have supplied their configuration.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
-from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError, admin_request
+from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError, SendRequest, admin_request
 from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.bootstrap import KEYS_SOCKET, bootstrap
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY, Members
 from kvstore.extensions.mesh.agent.envoy.process import Envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import BootstrapBuilder, ProxiedInstance
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
-from kvstore.extensions.mesh.agent.shared_proxy.admin_cache import CACHE_TTL_S, AdminCache
 from kvstore.extensions.mesh.agent.shared_proxy.names import SEPARATOR, prefixed
 from kvstore.extensions.mesh.agent.shared_proxy.relay import Relay
 
-__all__ = ("SharedEnvoySlot", "SharedEnvoy")
+__all__ = ("SharedEnvoySlot", "SharedEnvoy", "CACHE_TTL_S", "AdminCache")
 
 _NAME: Final = "this-machine"
 """Name of the shared Envoy in logs, its runtime directory and its xDS node."""
@@ -205,3 +204,52 @@ class SharedEnvoySlot(ProxiedInstance):
     async def close(self) -> None:
         await self._cancel_tasks()
         self.reserved.close()
+
+
+# ---- admin cache --------------------------------------------------------------------------------
+# A short-lived cache of the shared Envoy's admin responses, since all workloads send the same
+# requests.
+
+
+CACHE_TTL_S: Final = 1.0
+_CACHEABLE: Final = ("/ready", "/listeners", "/config_dump")
+"""Paths whose responses change slowly. All others bypass the cache."""
+
+
+class _CacheEntry(NamedTuple):
+    """A cached or in-flight response."""
+
+    response: asyncio.Future[str]
+    run: object
+    """Identifies the Envoy process that produced it."""
+    expires_at: float
+
+
+class AdminCache:
+    """The admin response cache of one Envoy."""
+
+    def __init__(self, send: SendRequest, run: Callable[[], object]) -> None:
+        """`run` returns a value that changes whenever Envoy is restarted or replaced."""
+        self._send = send
+        self._run = run
+        self._entries: dict[str, _CacheEntry] = {}
+        self.ttl_s = 0.0
+        """Cache TTL. It is 0 during startup, when workloads need fresh responses."""
+
+    async def request(self, path: str, method: str) -> str:
+        """Returns a cached or fresh response. Raises OSError or HTTPException."""
+        if method != "GET" or not path.startswith(_CACHEABLE):
+            return await self._send(path, method)
+        now, run = asyncio.get_running_loop().time(), self._run()
+        entry = self._entries.get(path)
+        if entry is None or entry.run != run or (entry.response.done() and now >= entry.expires_at):
+            response = asyncio.ensure_future(self._send(path, method))
+            response.add_done_callback(partial(self._evict_failure, path))
+            entry = self._entries[path] = _CacheEntry(response, run, now + self.ttl_s)
+        # Shielded so that one canceled caller does not cancel the request for the others.
+        return await asyncio.shield(entry.response)
+
+    def _evict_failure(self, path: str, response: asyncio.Future[str]) -> None:
+        entry = self._entries.get(path)
+        if (response.cancelled() or response.exception()) and entry and entry.response is response:
+            del self._entries[path]

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.base.async_import import load
+from kvstore.client import mesh
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.registry.values import Health, Selection
@@ -26,13 +28,26 @@ from kvstore.extensions.mesh.agent.transparent.limits import (
     REFRESH_S,
     VIRTUAL,
 )
-from kvstore.extensions.mesh.agent.transparent.service_entries import ServiceEntryHosts
-from kvstore.extensions.mesh.common_types import application_ports, protocol_of
+from kvstore.extensions.mesh.common_types import (
+    ServicePort,
+    application_ports,
+    is_visible,
+    protocol_of,
+)
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT
-from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, parse_host
+from kvstore.extensions.mesh.names import (
+    DOMAIN,
+    DocumentName,
+    Host,
+    Scope,
+    covers,
+    document_key,
+    parse_host,
+)
+from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
 
-__all__ = ("Hosts", "UnknownServiceError")
+__all__ = ("Hosts", "UnknownServiceError", "ServiceEntryHosts")
 
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
@@ -183,3 +198,80 @@ def _outbound(host: Host, state: _HostState) -> Iterable[Outbound]:
     if state.address:
         for port in sorted(_numbers(state.ports)):
             yield Outbound(str(host), port, (format_address(state.address, port),))
+
+
+# ---- service entries ----------------------------------------------------------------------------
+# Tracks the hosts that ServiceEntry and Service resources add to the registry's.
+
+
+_KINDS: Final = ("serviceentry", "service")
+
+
+class ServiceEntryHosts:
+    """The hosts visible from one namespace. They are refreshed as the application resolves
+    names."""
+
+    def __init__(self, namespace: str, client: AsyncClient) -> None:
+        self._namespace = namespace
+        self._client = client
+        self._ports: Mapping[str, Mapping[str, int]] = {}
+        """Named ports by host. A host may start with `*`."""
+        self._refresh_at = float("-inf")
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._is_loaded = False
+        self._clock = asyncio.get_running_loop().time
+
+    async def ports(self, host: Host) -> Mapping[str, int]:
+        """Returns a host's ports, or an empty mapping if no resource defines it."""
+        if self._clock() > self._refresh_at and self._refresh_task is None:
+            self._refresh_task = asyncio.create_task(self._refresh())
+        if self._refresh_task and not self._is_loaded:
+            await asyncio.shield(self._refresh_task)
+        if exact := self._ports.get(host.name):
+            return exact
+        matching = [name for name in self._ports if covers(name, host.name)]
+        return self._ports[max(matching, key=len)] if matching else {}
+
+    async def _refresh(self) -> None:
+        try:
+            resources = [
+                resource for kind in _KINDS for resource in await self._list_resources(kind)
+            ]
+            await load("kvstore.extensions.mesh.manifest_parser")
+            self._ports = {
+                name: {each.name or str(each.number): each.number for each in ports}
+                for resource in reversed(resources)
+                for name, ports in self._read(resource)
+            }
+        except KvError as error:
+            _LOG.debug("cannot list ServiceEntry and Service resources: %s", error.message)
+        finally:
+            self._is_loaded = True
+            self._refresh_at = self._clock() + REFRESH_S
+            self._refresh_task = None
+
+    async def _list_resources(self, kind: str) -> list[Any]:
+        """Returns the resources of a kind, or none if permission is denied. Raises KvError on
+        transient errors."""
+        try:
+            response = await self._client.call(mesh.documents(kind, timeout=LOOKUP_TIMEOUT_S))
+        except KvError as error:
+            if error.code not in PERMANENT_ERRORS:
+                raise
+            if not self._is_loaded:
+                _LOG.info("cannot resolve the hosts of %s resources: %s", kind, error.message)
+            return []
+        return list(response.documents)
+
+    def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
+        from kvstore.extensions.mesh.manifest_parser import decode
+
+        name = DocumentName(resource.name.namespace, resource.name.name)
+        try:
+            spec = decode(document_key(resource.name.kind, name), resource.value).spec
+        except ValidationError:
+            return  # members report invalid resources
+        if isinstance(spec, KubernetesService):
+            yield spec.host.name, spec.ports
+        elif isinstance(spec, ServiceEntry) and is_visible(spec.export_to, self._namespace):
+            yield from ((host.name, spec.ports) for host in spec.hosts)
