@@ -14,8 +14,6 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any
 
-__all__ = ("MODULES", "NAMES", "AliasFinder", "current_name", "identity")
-
 
 def _read_aliases() -> tuple[dict[str, str], dict[str, str]]:
     modules, names = {}, {}

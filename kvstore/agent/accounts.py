@@ -11,8 +11,6 @@ from typing import Final
 
 from kvstore.agent.config import Account, ConfigError
 
-__all__ = ("check_privileges", "find_account")
-
 _ID_MAX: Final = 2**32 - 2
 """The kernel interprets the next value as "leave the ID unchanged"."""
 _CAPABILITIES: Final = {"KILL": 5, "SETGID": 6, "SETUID": 7}

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
     from kvstore.extensions.mesh.agent.transparent.interception import Interception
 
-__all__ = ("Agent",)
 
 _LOG = logging.getLogger(__name__)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)

@@ -16,8 +16,6 @@ from typing import IO
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
 
-__all__ = ("ChildProcess", "exit_code_of")
-
 _LOG = logging.getLogger(__name__)
 
 

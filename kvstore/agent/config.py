@@ -31,34 +31,6 @@ from kvstore.model.checks.spec import (
 )
 from kvstore.model.limits import DURATION_MAX_S, INSTANCE_ID_CHARS_MAX
 
-__all__ = (
-    "Account",
-    "AgentConfig",
-    "AgentLogin",
-    "ConfigError",
-    "ClusterConfig",
-    "GatewayConfig",
-    "EnvoyConfig",
-    "ListenAddress",
-    "MeshConfig",
-    "OpenPort",
-    "ServiceConfig",
-    "check_label",
-    "check_port",
-    "check_commands",
-    "check_seconds",
-    "default_id",
-    "distinct_checks",
-    "envoy_memory",
-    "make_check",
-    "parse_listen",
-    "parse_pairs",
-    "parse_ports",
-    "parse_probe",
-    "split_address",
-    "suffixed_id",
-)
-
 
 class ConfigError(ValueError):
     """The agent's configuration is invalid. The message gives the problem and its location."""

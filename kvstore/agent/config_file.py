@@ -42,8 +42,6 @@ from kvstore.model.checks.limits import (
 )
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, Probe, TtlProbe
 
-__all__ = ("parse_config", "read_config")
-
 _KINDS = ("http", "tcp", "grpc", "cmd", "ttl")
 
 

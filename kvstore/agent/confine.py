@@ -12,8 +12,6 @@ import sys
 import termios
 import warnings  # noqa: F401 - execvp imports it, and the new user may be unable to read it
 
-__all__ = ("COMMAND", "main")
-
 COMMAND = (sys.executable, "-I", "-S", os.path.abspath(__file__))
 """Command prefix that runs this script."""
 PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, PR_SET_NO_NEW_PRIVS = 1, 2, 38

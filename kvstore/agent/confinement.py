@@ -19,8 +19,6 @@ from kvstore.model.checks.scheduler import ProbeRunner
 from kvstore.model.checks.spec import Check, CommandProbe, TtlProbe
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 
-__all__ = ("ConfinedProber", "Confinement", "credential_variables", "warn_of_exposure")
-
 _LOG = logging.getLogger(__name__)
 _CREDENTIAL: Final = re.compile(
     r"(KVSTORE|ETCDCTL)_(?!LOCK_|WATCH_)(\w+_)?(USER|PASSWORD|TOKEN|CERT|KEY)(_FILE)?"

@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final
 
-__all__ = ("EXIT_MEANINGS", "AgentExit", "StartError")
-
 
 class AgentExit(IntEnum):
     """Exit codes that originate in the agent rather than in the application."""

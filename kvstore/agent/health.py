@@ -25,8 +25,6 @@ from kvstore.model.checks.thresholds import (
     worst,
 )
 
-__all__ = ("HealthAggregator", "Report", "result_of")
-
 _LOG = logging.getLogger(__name__)
 
 Report = Callable[[Status, Mapping[str, CheckResult]], None]

@@ -27,8 +27,6 @@ from kvstore.client.errors import KvError
 from kvstore.model.fields import InstanceName
 from kvstore.model.names import instance_key
 
-__all__ = ("IdLock",)
-
 _LOG = logging.getLogger(__name__)
 
 

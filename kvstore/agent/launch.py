@@ -11,8 +11,6 @@ import os
 import signal
 import sys
 
-__all__ = ("main",)
-
 PR_SET_PDEATHSIG = 1
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 

@@ -4,36 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "ACK_WAIT_MAX_S",
-    "HEARTBEATS_PER_TTL",
-    "CALL_MAX_S",
-    "CALL_MIN_S",
-    "CHECK_INTERVAL_MIN_S",
-    "CLUSTER_RESPONSE_S",
-    "DEFAULT_DRAIN_S",
-    "DEFAULT_GRACE_S",
-    "DEFAULT_STOP_TIMEOUT_S",
-    "DEFAULT_TTL_S",
-    "DEREGISTER_S",
-    "ENVOY_BYTES_MIN",
-    "FILE_BYTES_MAX",
-    "IDENTITY_CALL_S",
-    "IDENTITY_JITTER",
-    "IDENTITY_POLL_S",
-    "IDENTITY_BACKOFF_MAX_S",
-    "ID_LOOKUP_S",
-    "ID_NUMBER_MAX",
-    "JITTER",
-    "KILL_WAIT_S",
-    "BACKOFF_MAX_S",
-    "BACKOFF_MIN_S",
-    "REJECTED_RETRY_S",
-    "SERVICES_MAX",
-    "STARTING_REPORT_MAX_S",
-    "STARTING_REPORT_S",
-)
-
 ENVOY_BYTES_MIN: Final = 64 * 1024**2
 """Minimum Envoy memory limit. With less, it would reject all requests."""
 DEFAULT_TTL_S: Final = 10

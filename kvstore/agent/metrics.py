@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.limits import ADMIN_S
 from kvstore.extensions.mesh.traffic_stats import Callee, RequestStats
 
-__all__ = ("MetricsServer",)
-
 _LABELS: Final = ("caller", "callee", "port", "subset")
 _BOUNDS_MS: Final = (
     *(0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0),

@@ -32,8 +32,6 @@ from kvstore.errors import Code
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
 
-__all__ = ("PERMANENT_ERRORS", "RegistrationRejectedError", "Registration", "instance_of")
-
 _LOG = logging.getLogger(__name__)
 PERMANENT_ERRORS = frozenset(
     {

@@ -12,8 +12,6 @@ from kvstore.agent.exits import StartError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.model.checks.thresholds import CheckStatus
 
-__all__ = ("CHECK_NAME", "keep_running")
-
 _LOG = logging.getLogger(__name__)
 CHECK_NAME: Final = "program"
 """Check name under which the process's state is reported."""

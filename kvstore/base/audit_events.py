@@ -10,20 +10,6 @@ from kvstore import errors
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.audit.settings import DENIED
 
-__all__ = (
-    "FAILED",
-    "OK",
-    "UNKNOWN",
-    "Actor",
-    "Fields",
-    "encode_fields",
-    "encode_key",
-    "encode_keys",
-    "error_text",
-    "is_denial",
-    "result_of",
-)
-
 OK: Final = "ok"
 FAILED: Final = "failed"
 UNKNOWN: Final = "unknown"

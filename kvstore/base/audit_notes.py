@@ -11,18 +11,6 @@ from typing import Any, Final, TypeVar
 
 from kvstore.errors import EtcdError
 
-__all__ = (
-    "CURRENT",
-    "AuditedRequest",
-    "note",
-    "note_api",
-    "note_body",
-    "note_change",
-    "note_error",
-    "note_kind",
-    "note_retry",
-)
-
 T = TypeVar("T")
 
 

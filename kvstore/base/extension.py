@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 if TYPE_CHECKING:
     from kvstore.base.flag import Flag
 
-__all__ = ("CommandEntry", "Extension", "declared", "installed")
 
 _PACKAGE: Final = "kvstore.extensions"
 _NONE: Final[Mapping[str, Any]] = MappingProxyType({})

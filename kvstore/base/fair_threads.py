@@ -15,8 +15,6 @@ from typing import Final, TypeVar
 
 from kvstore.errors import TOO_MANY_REQUESTS
 
-__all__ = ("FairExecutor",)
-
 T = TypeVar("T")
 
 _WAITING_MAX: Final = 1_000

@@ -7,8 +7,6 @@ from typing import Any
 
 from jiter import from_json
 
-__all__ = ("loads",)
-
 
 def loads(data: bytes) -> Any:
     """Returns what `json.loads` returns, and raises what it raises.

@@ -33,22 +33,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NoReturn
 
-__all__ = (
-    "CHOICES",
-    "EXIT_CODE",
-    "POINTS",
-    "VARIABLE",
-    "Fault",
-    "FaultsError",
-    "arm",
-    "fired",
-    "install",
-    "maybe",
-    "parse",
-    "passed",
-    "point",
-)
-
 _LOG = logging.getLogger(__name__)
 
 VARIABLE: Final = "KVSTORE_FAULTS"

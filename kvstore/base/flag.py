@@ -7,8 +7,6 @@ from enum import Enum
 
 from kvstore.base.go_values import BadValueError, parse_bool, parse_duration, parse_int, parse_list
 
-__all__ = ("Flag", "FlagType", "FlagSupport", "Value", "ignored", "implemented", "unsupported")
-
 Value = str | bool | int | float | tuple[str, ...]
 """The value of a flag: a string, boolean, integer, duration in seconds, or list."""
 

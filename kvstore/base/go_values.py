@@ -8,19 +8,6 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-__all__ = (
-    "DURATION_MAX_S",
-    "BadValueError",
-    "format_duration",
-    "json_object",
-    "parse_bool",
-    "parse_duration",
-    "parse_int",
-    "parse_list",
-    "parse_timestamp",
-    "parse_size",
-)
-
 _TRUE = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 

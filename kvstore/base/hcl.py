@@ -12,8 +12,6 @@ from typing import Any, Final
 
 from hcl.parser import HclParser
 
-__all__ = ("HclError", "parse_hcl")
-
 ITEMS_MAX: Final = 20_000
 """Maximum number of strings and assignments. The parser's time grows faster than its input."""
 

@@ -25,21 +25,6 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-__all__ = (
-    "BACKLOG",
-    "FILES_MIN",
-    "FILES_RECOMMENDED",
-    "ConnectionListener",
-    "ReservedFiles",
-    "ConnectionCounts",
-    "outgoing_connection_limit",
-    "can_accept",
-    "reserved_files",
-    "is_own_listener",
-    "raise_file_limit",
-    "connection_counts",
-)
-
 _LOG = logging.getLogger(__name__)
 
 MakeProtocol = Callable[[], asyncio.Protocol]

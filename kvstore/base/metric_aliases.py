@@ -7,8 +7,6 @@ from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
-__all__ = ("with_aliases",)
-
 _PREFERRED_NAMES: Final = {
     "kvstore_stands_aside": "kvstore_member_fenced",
     "kvstore_disk_hangs": "kvstore_disk_stalled",

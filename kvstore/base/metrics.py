@@ -23,8 +23,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-__all__ = ("FastHistogram", "Metrics", "FastCounter", "exponential")
-
 
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
     """Returns `count` exponential bucket bounds, as etcd declares them."""

@@ -6,8 +6,6 @@ import heapq
 import re
 from typing import Final
 
-__all__ = ("PrefixSizes",)
-
 _PREFIXES_MAX: Final = 10_000
 _TWO_LEVELS: Final = re.compile(rb"(/?[^/]{1,100}/)(?:[^/]{1,100}/)?")
 

@@ -12,18 +12,6 @@ from typing import Final
 
 from kvstore.errors import TOO_MANY_REQUESTS
 
-__all__ = (
-    "READ_TIMEOUT_S",
-    "REQUEST_BUDGET",
-    "BYTES_MAX",
-    "BYTES_PER_S",
-    "SHARE_BYTES",
-    "SMALL_BYTES",
-    "RequestBufferBudget",
-    "BufferReservation",
-    "read_timeout_s",
-)
-
 BYTES_MAX: Final = 256 * 1024 * 1024
 """The total size of partly received requests across all front ends."""
 SHARE_BYTES: Final = 1024 * 1024

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ("escape_unprintable", "without_credentials")
-
 
 def escape_unprintable(text: str, keep: str = "") -> str:
     """Returns `text` with all non-printable characters escaped, except those in `keep`.

@@ -10,8 +10,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-__all__ = ("bind_name", "bind_tcp", "bind_unix", "has_listener", "loopback_hosts")
-
 _UNSUPPORTED_ADDRESS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 

@@ -17,18 +17,6 @@ from typing import Any, TypeVar
 
 import yaml
 
-__all__ = (
-    "DocumentError",
-    "Fields",
-    "SourceNode",
-    "decode_text",
-    "parse_json",
-    "parse_yaml",
-    "parse_yaml_stream",
-    "node_from_json",
-    "read_yaml",
-)
-
 T = TypeVar("T")
 
 _BYTE_ORDER_MARKS = (

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import ssl
 
-__all__ = ("new_context", "web_context")
-
 
 def new_context(protocol: int) -> ssl.SSLContext:
     """Returns an empty context for `ssl.PROTOCOL_TLS_SERVER` or `ssl.PROTOCOL_TLS_CLIENT`."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-__all__ = ("expand",)
-
 _SHARED: Final = (
     "alarm auth check compaction completion defrag del elect endpoint get help lease lock "
     "make-mirror member move-leader put role snapshot txn user version watch"

@@ -9,8 +9,6 @@ import click
 
 from kvstore.cli.options import ClientGroup
 
-__all__ = ("check",)
-
 _EXIT_CORRUPT = 1
 _EXIT_USAGE = 2
 

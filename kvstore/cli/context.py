@@ -21,18 +21,6 @@ if TYPE_CHECKING:
     from kvstore.client.blocking import Client
     from kvstore.client.call import Unary
 
-__all__ = (
-    "Session",
-    "as_bytes",
-    "wrap_etcd_errors",
-    "single_argument",
-    "parse_int",
-    "parse_lease",
-    "parse_member",
-    "read_input",
-    "text_input",
-)
-
 
 class Session:
     """The state of one client command invocation. It connects lazily."""

@@ -13,21 +13,6 @@ import click
 
 from kvstore.base.sanitize import escape_unprintable
 
-__all__ = (
-    "BAD_ARGS",
-    "BAD_CONNECTION",
-    "BAD_FEATURE",
-    "ERROR",
-    "INTERRUPTED",
-    "INVALID_INPUT",
-    "IO",
-    "CliError",
-    "bad_args",
-    "print_error",
-    "describe_error",
-    "exit_on_error",
-)
-
 ERROR: Final = 1
 BAD_CONNECTION: Final = 2
 INVALID_INPUT: Final = 3

@@ -9,8 +9,6 @@ from typing import Any
 from kvstore.cli.go_format import duration, quoted
 from kvstore.pb.names import alarm_name, permission_name
 
-__all__ = ("WRITERS",)
-
 Writer = Callable[..., Iterator[str]]
 
 

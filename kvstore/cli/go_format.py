@@ -7,8 +7,6 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ("duration", "escaped_hex", "is_repeated", "message_fields", "quoted", "size", "to_json")
-
 _ESCAPES = {
     "\a": "\\a",
     "\b": "\\b",

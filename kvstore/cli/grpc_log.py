@@ -7,8 +7,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ("importing_grpc",)
-
 _VARIABLE = "GRPC_VERBOSITY"
 
 

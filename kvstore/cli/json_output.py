@@ -11,8 +11,6 @@ from typing import Any
 
 from kvstore.cli.go_format import duration, message_fields
 
-__all__ = ("json_value",)
-
 _IDS = frozenset({"cluster_id", "member_id", "memberID", "leader", "lease", "ID", "id"})
 """Names of the fields that hold member, cluster or lease IDs."""
 

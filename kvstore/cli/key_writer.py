@@ -13,17 +13,6 @@ from kvstore.errors import REQUEST_TOO_LARGE, TOO_MANY_OPS, Code
 from kvstore.model.key_copies import Copy, PendingWrites
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = (
-    "CHANGED",
-    "READ_KEYS",
-    "TOO_LARGE",
-    "batches",
-    "load",
-    "message_of",
-    "pending_writes",
-    "write",
-)
-
 CHANGED: Final = "changed during the restore"
 TOO_LARGE: Final = "too large; raise the cluster's --max-request-bytes"
 

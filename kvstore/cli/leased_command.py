@@ -17,7 +17,6 @@ from kvstore.cli.exits import CliError
 if TYPE_CHECKING:
     from kvstore.client.blocking import Lease
 
-__all__ = ("run_while_held",)
 
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _STOP_S: Final = 5.0

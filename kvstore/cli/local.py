@@ -19,8 +19,6 @@ from kvstore.server.local_ports import (
     registry_api_ports,
 )
 
-__all__ = ("local",)
-
 
 @click.command()
 @click.option("--nodes", default=3, show_default=True, help="Number of members (1 to 7).")

@@ -21,8 +21,6 @@ from kvstore.cli.options import (
     with_exit_code,
 )
 
-__all__ = ("LazyGroup", "cli", "main")
-
 
 class LazyGroup(click.Group):
     """A group that imports each command on first use."""

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from kvstore.cli.context import Session
 
-__all__ = ("ReplacementSpec", "Replacement", "replace")
 
 _RETRY_TIMEOUT_S: Final = 15.0
 """How long to retry. A member that just reconnected is considered active only after five

@@ -18,25 +18,6 @@ from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
 
-__all__ = (
-    "CleanUpCommand",
-    "ClientCommand",
-    "ClientGroup",
-    "DURATION",
-    "GLOBAL_OPTIONS",
-    "GlobalOption",
-    "RenamedOption",
-    "ServiceCommand",
-    "ServiceGroup",
-    "TextCommand",
-    "TextGroup",
-    "explicit_globals",
-    "global_values",
-    "no_such_command",
-    "with_exit_code",
-    "command_line_globals",
-)
-
 _SIMILARITY_CUTOFF = 0.75
 """Similarity cutoff for suggestions. Lower values match unrelated short words, such as auth and
 watch."""

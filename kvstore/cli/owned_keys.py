@@ -26,8 +26,6 @@ from kvstore.model.key_copies import Copy, Excluded, PendingWrites, Rule
 from kvstore.pb.diagnostics_pb2 import ReportRequest
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = ("OwnedKeys", "Row")
-
 _INTERNAL: Final = b"/kvstore/"
 _SECRETS: Final = _INTERNAL + b"secrets/"
 _FLAGS: Final = {"consul-kv-prefix": "/consul/kv/", "zookeeper-prefix": "/zookeeper/"}

@@ -18,8 +18,6 @@ import click
 
 from kvstore.cli.exits import bad_args
 
-__all__ = ("prompt_password", "prompt_new_password", "split_user", "wipe")
-
 _ARGUMENTS_FIELD = 48
 """Number of the /proc/self/stat field with the memory address of the command line."""
 

@@ -29,8 +29,6 @@ from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.model.key_copies import Copy, Excluded
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = ("Action", "Difference", "PrefixOptions", "Selection", "apply", "compare")
-
 _PAGE_KEYS: Final = 5_000
 _BATCH_KEYS: Final = 64
 """Half the default --max-txn-ops, because a Consul key or a node often needs two writes."""

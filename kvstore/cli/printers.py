@@ -13,12 +13,6 @@ from typing import Any, Final
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.exits import BAD_FEATURE, CliError
 
-__all__ = (
-    "FORMATS",
-    "Printer",
-    "emit",
-)
-
 FORMATS: Final = ("simple", "json", "table", "fields", "protobuf")
 
 Lines = Iterable[bytes | str]

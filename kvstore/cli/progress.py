@@ -7,8 +7,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-__all__ = ("progress_bar",)
-
 
 @contextmanager
 def progress_bar(title: str, *, sizes: bool = False) -> Iterator[Callable[[float, float], None]]:

@@ -8,17 +8,6 @@ from typing import Any, TypeAlias
 
 from kvstore.cli.go_format import duration, size
 
-__all__ = (
-    "TABLES",
-    "Table",
-    "ascii_table",
-    "backups",
-    "hashes",
-    "members",
-    "snapshot_status",
-    "status",
-)
-
 Rows: TypeAlias = tuple[Sequence[str], list[list[str]]]
 Table: TypeAlias = Callable[[Any], Rows]
 

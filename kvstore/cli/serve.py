@@ -18,8 +18,6 @@ from kvstore.server.logging import start_logging
 from kvstore.server.settings import UsageError, read_settings
 from kvstore.server.versions import version_text
 
-__all__ = ("serve",)
-
 
 class _ServeCommand(click.Command):
     """A command that leaves argument parsing to the server's Go-style flag table."""

@@ -6,8 +6,6 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ("termination_interrupts",)
-
 
 @contextmanager
 def termination_interrupts() -> Iterator[None]:

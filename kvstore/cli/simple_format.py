@@ -11,8 +11,6 @@ from kvstore.cli.go_format import duration
 from kvstore.client.keys import NUL, prefix_end
 from kvstore.pb.names import alarm_name, permission_name
 
-__all__ = ("WRITERS", "alarm_line")
-
 Lines = Iterable[bytes | str]
 
 _CLUSTER = " cluster {0.header.cluster_id:16x}"

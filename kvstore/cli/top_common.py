@@ -12,8 +12,6 @@ import click
 from kvstore.cli.context import Session
 from kvstore.cli.options import DURATION, ClientCommand
 
-__all__ = ("LiveCommand", "is_live", "text_options")
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 

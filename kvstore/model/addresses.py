@@ -6,8 +6,6 @@ import re
 from ipaddress import IPv6Address
 from typing import Final
 
-__all__ = ("is_wildcard", "wildcard_message")
-
 # inet_aton(3) accepts one to four parts, each of them decimal, octal or hexadecimal.
 _IPV4_ZERO: Final = re.compile(r"(0+|0x0*)(\.(0+|0x0*)){0,3}\.?", re.IGNORECASE)
 

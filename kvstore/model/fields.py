@@ -27,23 +27,6 @@ from kvstore.model.limits import (
     WEIGHT_MAX,
 )
 
-__all__ = (
-    "DEFAULT_NAMESPACE",
-    "FIELDS",
-    "PROBES",
-    "OPTIONAL_PROBE_FIELDS",
-    "ROUTABLE",
-    "Field",
-    "InstanceName",
-    "Kind",
-    "ServiceName",
-    "Status",
-    "check_to_json",
-    "service_name",
-    "to_json",
-)
-
-
 DEFAULT_NAMESPACE: Final = "default"
 
 

@@ -14,8 +14,6 @@ from typing import Final
 
 from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX
 
-__all__ = ("id_of", "label_of")
-
 _LABEL_HASH_CHARS: Final = 8
 _ID_HASH_CHARS: Final = 16
 _NOT_IN_LABELS: Final = re.compile(r"[^a-z0-9-]")

@@ -12,16 +12,6 @@ from typing import Final
 
 from kvstore.model.names import MESH_PREFIX, ServiceName
 
-__all__ = (
-    "GATEWAYS_PREFIX",
-    "OPEN_LABEL",
-    "TCP_LABEL",
-    "definition_key",
-    "resource_name",
-    "fixed_port_key",
-    "ports_in",
-)
-
 OPEN_LABEL: Final = ("open", "true")
 """Metadata of gateways that require no API key."""
 TCP_LABEL: Final = ("tcp-ports", "true")

@@ -12,8 +12,6 @@ from typing import Final, NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = ("COMMIT_REVISION", "Copy", "Excluded", "PendingWrites", "Rule")
-
 COMMIT_REVISION: Final = 2**62
 """Stands for the revision of the pending writes, which is unknown until they commit."""
 

@@ -10,8 +10,6 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.model.instances import REGISTERED, Instance, Reason, Status
 
-__all__ = ("after_register",)
-
 
 def after_register(requested: Instance, before: Instance | None, now_ms: int) -> Instance:
     """Returns the instance to store when `requested` is registered over `before`, if any.

@@ -17,8 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-__all__ = ("LIVE_PERCENT_MIN", "Candidate", "Capacity", "StandbyRule", "routable", "standby_rule")
-
 LIVE_PERCENT_MIN: Final = 50
 """At this threshold the load on each live instance doubles. Below it, a network fault is the more
 likely cause of the missing heartbeats, and the live instances could be overloaded."""

@@ -10,8 +10,6 @@ from typing import Final
 from kvstore.model.limits import MINUTE_CACHE_SIZE
 from kvstore.model.names import ValidationError
 
-__all__ = ("milliseconds", "rfc3339")
-
 _DAY_MINUTES: Final = 1_440
 _MINUTE_MS: Final = 60_000
 _MINUTE_CHARS: Final = len("2026-03-01T12:00:")

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.node.users import Principal, UserPermissions
 
-__all__ = ("PRINCIPAL", "may_read", "note_instance", "note_key", "permit_key")
 
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("PRINCIPAL", default=None)
 

@@ -13,8 +13,6 @@ from kvstore.registry.response_cache import CacheSection
 from kvstore.registry.selection import Selection
 from kvstore.registry.service import RegistryService
 
-__all__ = ("CachedLookups", "Serialized")
-
 _fields_of: Final = attrgetter(*(each.name for each in fields(Selection)))
 """Returns a selection as a tuple, which the cache can measure."""
 

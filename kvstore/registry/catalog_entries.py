@@ -18,16 +18,6 @@ from kvstore.model.times import milliseconds
 from kvstore.registry.lifecycle import WRITTEN_BY_CLIENT, event_of
 from kvstore.registry.limits import TEMPLATE_BYTES_MAX, TEMPLATES_MAX
 
-__all__ = (
-    "Delta",
-    "CatalogEntry",
-    "SelfPreservationRecord",
-    "Service",
-    "Subscription",
-    "DeltaCallback",
-    "read",
-)
-
 _HEAD: Final = re.compile(
     rb'\{"address":"([0-9A-Za-z.:-]{1,253})","changed_at":"([^"\\]{24})",'
     rb'((?:"drain_s":\d+,)?"grace_s":\d+),"id":"([^"\\]+)","lease":"([1-9a-f][0-9a-f]{0,15})",'

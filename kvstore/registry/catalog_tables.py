@@ -9,8 +9,6 @@ from typing import Any, NamedTuple
 from kvstore.model import names
 from kvstore.model.names import ServiceName
 
-__all__ = ("ResourceTable", "AddressTables", "StoredKey", "StoredResource")
-
 _VERSIONS = count()
 
 

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.node.users import Principal
 
-__all__ = ("InstanceUpdate", "WriteBatcher", "Writer")
 
 InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same

@@ -9,8 +9,6 @@ from kvstore.model.checks.spec import Check, is_extended, sets_tls
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import NO_CHECKERS, NO_EXTENDED_CHECKERS, NO_TLS_CHECKERS
 
-__all__ = ("capable_members", "unsupported_error")
-
 
 def capable_members(catalog: Catalog, checks: Sequence[Check]) -> frozenset[int]:
     """Returns the members that run checks and support all settings of these."""

@@ -5,21 +5,6 @@ from __future__ import annotations
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.model.names import InstanceName
 
-__all__ = (
-    "BATCH_REJECTED",
-    "CONTENDED",
-    "NO_CHECKERS",
-    "NO_EXTENDED_CHECKERS",
-    "NO_TLS_CHECKERS",
-    "QUEUE_TIMEOUT",
-    "TERM_ENDED",
-    "behind",
-    "invalid",
-    "no_instance",
-    "no_namespace",
-    "not_written",
-)
-
 CONTENDED = EtcdError(
     Code.ABORTED,
     "registry: conflict with concurrent updates; nothing was changed, try again",

@@ -53,7 +53,6 @@ from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchF
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("CONFIRMED", "ExpiryManager")
 
 _LOG = logging.getLogger(__name__)
 CONFIRMED: Final = "confirmed"

@@ -14,8 +14,6 @@ from kvstore.registry.errors import no_instance
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.selection import HealthFilter, Selection
 
-__all__ = ("Explanation", "ExplainContext", "RuleResult", "explain")
-
 
 class RuleResult(NamedTuple):
     """The result of one rule."""

@@ -35,17 +35,6 @@ from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
 from kvstore.registry.standby import StandbyTracker
 
-__all__ = (
-    "ALL_NAMESPACES",
-    "Batch",
-    "FeedEvent",
-    "Feed",
-    "Progress",
-    "Scope",
-    "Subscriber",
-    "plain_events",
-)
-
 ALL_NAMESPACES: Final = "*"
 
 Scope = ServiceName | str

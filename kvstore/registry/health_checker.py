@@ -60,7 +60,6 @@ from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchI
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("HealthChecker", "responsible")
 
 _LOG = logging.getLogger(__name__)
 _HAS_CHECKS: Final = b'checks":'

@@ -41,14 +41,6 @@ from kvstore.store.statemachine.quota import batch_cost
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = (
-    "GROWTH_BYTES_MAX",
-    "is_health_change",
-    "lacked_space",
-    "put_in_reserve",
-    "submit_health",
-    "use_reserve",
-)
 
 GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
 """How much a client's health change may add to a value: a check's output and a reason."""

@@ -24,7 +24,6 @@ from kvstore.store.node.users import MEMBER, Principal
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("HeartbeatCallback", "Heartbeats")
 
 HeartbeatCallback = Done[list[int]]
 """Callback that receives the TTLs, with 0 for unregistered instances, or an error."""

@@ -29,8 +29,6 @@ from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("History", "PastService", "PastInstance", "HistoryEvent")
-
 
 HistoryScope = ServiceName | InstanceName | str | None
 

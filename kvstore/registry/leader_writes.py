@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("IF_TERM", "caught_up_term")
 
 IF_TERM: Final[ContextVar[int]] = ContextVar("IF_TERM", default=0)
 """The only term in which the writes that this task passes to `WriteBatcher` apply, or 0 for any.

@@ -19,23 +19,6 @@ from kvstore.model.instances import ISSUERS, Instance, Reason, Status, Validatio
 from kvstore.model.limits import CHECKS_MAX, REASON_CHARS_MAX
 from kvstore.store.statemachine import DELETE, ChangeCause, JournalRecord
 
-__all__ = (
-    "CRITICAL_TOO_LONG",
-    "EVENTS",
-    "WRITTEN_BY_CLIENT",
-    "HeartbeatState",
-    "after_check",
-    "after_override",
-    "after_heartbeat_state",
-    "after_report",
-    "after_result",
-    "deregistered",
-    "event_of",
-    "expired",
-    "is_failure",
-    "reason_of",
-)
-
 EVENTS: Final[Mapping[str, str]] = {
     "registered": "registered",
     "updated": "updated",

@@ -15,8 +15,6 @@ from typing import NamedTuple
 
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
 
-__all__ = ("DueLeases", "Liveness", "TrackedLease")
-
 _HEAP_SLACK = 1_024
 """Number of outdated heap records tolerated before a rebuild."""
 

@@ -17,8 +17,6 @@ from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationReco
 from kvstore.registry.limits import READING_SLICE_INSTANCES
 from kvstore.registry.selection import Selection
 
-__all__ = ("LookupResult", "Summary", "chosen_entries", "read_entries", "read_service", "summarize")
-
 
 class LookupResult(NamedTuple):
     """The result of looking up a service."""

@@ -18,8 +18,6 @@ from kvstore.registry.catalog import Catalog, Delta
 from kvstore.registry.lifecycle import is_failure
 from kvstore.registry.limits import LOST_SERVICE_S, LOST_SERVICES_MAX, SCRAPE_PARSES_MAX
 
-__all__ = ("CatalogCollector",)
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -15,8 +15,6 @@ from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import Instance
 from kvstore.registry.catalog import CatalogEntry
 
-__all__ = ("TOKEN_CHARS_MAX", "Owner", "is_foreign", "superseded", "token_of", "with_token")
-
 TOKEN_CHARS_MAX: Final = 64
 _FIELD: Final = "owner_token"
 

@@ -11,8 +11,6 @@ from kvstore.registry.catalog import SelfPreservationRecord
 from kvstore.registry.expiry import CONFIRMED
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 
-__all__ = ("end_write", "settings_write")
-
 
 def settings_write(service: ServiceName, guard: Mapping[str, Any]) -> BatchItem:
     """Returns the write that replaces a service's settings, or deletes them if `guard` is empty."""

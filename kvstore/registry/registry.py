@@ -15,8 +15,6 @@ from kvstore.registry.service import RegistryService
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Registry",)
-
 
 class Registry:
     """The node's `Overlay`. Created after the node starts and before the front ends open."""

@@ -34,8 +34,6 @@ from kvstore.registry.limits import (
     CACHE_VALUE_SHARE,
 )
 
-__all__ = ("ANY_SERVICE", "CacheSection", "ResponseCache")
-
 V = TypeVar("V")
 
 ANY_SERVICE: Final = "any service"

@@ -7,8 +7,6 @@ from typing import NamedTuple
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.subscribers import AckResult
 
-__all__ = ("DeregisterResult", "DrainResult", "RegisterResult")
-
 
 class RegisterResult(NamedTuple):
     """The result of a registration."""

@@ -15,8 +15,6 @@ from typing import NamedTuple
 from kvstore.model.instances import Instance, is_routable
 from kvstore.model.routability import StandbyRule, routable, standby_rule
 
-__all__ = ("EVERYTHING", "HEALTHY", "SelectionResult", "HealthFilter", "Selection")
-
 
 class HealthFilter(Enum):
     """Health filter. The values match the protobuf enum."""

@@ -23,8 +23,6 @@ from typing import Any, NamedTuple
 from kvstore.model.names import ValidationError
 from kvstore.registry import limits
 
-__all__ = ("Decision", "SelfPreservation", "SelfPreservationSettings", "DecisionKind", "too_many")
-
 
 @dataclass(frozen=True, slots=True)
 class SelfPreservationSettings:

@@ -65,8 +65,6 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine import Principal
 
-__all__ = ("RegistryService", "address_and_ports")
-
 
 class RegistryService:
     """One member's registry API. Watches are in `watching` and acknowledgments in `subscribers`."""

@@ -15,8 +15,6 @@ from kvstore.model.routability import Capacity, StandbyRule
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.selection import Selection
 
-__all__ = ("RuleChange", "StandbyTracker")
-
 
 class RuleChange(NamedTuple):
     """A service's standby rule before and after a batch of changes."""

@@ -28,7 +28,6 @@ from kvstore.registry.watching import WatchManager
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("AckResult", "AckingSubscriber", "Laggard", "AckTracker")
 
 _METHOD: Final = "registry_acks"
 _FIRST_REVISION: Final = 1

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from kvstore.registry.catalog_entries import Delta, DeltaCallback, Service, Subscription
     from kvstore.store.node.node import Node
 
-__all__ = ("VacantServices",)
 
 _PAGE_RECORDS: Final = 10_000
 """The journal can have a million records. Clients wait only for the newest page."""

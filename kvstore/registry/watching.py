@@ -25,8 +25,6 @@ from kvstore.registry.selection import Selection
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("WatchManager",)
-
 
 class WatchManager:
     """All service watches on one member."""

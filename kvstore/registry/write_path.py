@@ -33,7 +33,6 @@ from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("ConflictError", "WritePath")
 
 T = TypeVar("T")
 

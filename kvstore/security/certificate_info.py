@@ -24,8 +24,6 @@ from kvstore.security.certificates import extension
 from kvstore.security.pem_files import BadFileError
 from kvstore.security.pki_directory import hosts_of, signed_by
 
-__all__ = ("explain", "key_type")
-
 _BYTES_MAX: Final = 16 * 1024**2
 _SIBLINGS_MAX: Final = 200
 _SIBLING_BYTES_MAX: Final = 256 * 1024

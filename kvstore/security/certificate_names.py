@@ -11,8 +11,6 @@ from typing import Any
 
 from kvstore.security.certificates import MESH
 
-__all__ = ("address_mismatch", "common_name", "hosts", "is_service_certificate", "is_valid_for")
-
 Certificate = Mapping[str, Any]
 """A certificate as `ssl.SSLObject.getpeercert` returns it."""
 

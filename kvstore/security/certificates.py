@@ -21,31 +21,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-__all__ = (
-    "AUTHORITY_DAYS",
-    "CERTIFICATE_DAYS",
-    "COMMON_NAME_MAX",
-    "MESH",
-    "KeyPair",
-    "PrivateKey",
-    "PublicKey",
-    "KeyPurpose",
-    "normalize_host",
-    "extension",
-    "general_name",
-    "make_authority",
-    "make_certificate",
-    "make_identity",
-    "make_request",
-    "make_self_signed",
-    "new_key",
-    "pem",
-    "private_pem",
-    "revoke",
-    "write_atomic_many",
-    "write_atomic",
-)
-
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 730
 COMMON_NAME_MAX = 64

@@ -8,8 +8,6 @@ import ssl
 from kvstore.base.tls_contexts import new_context
 from kvstore.security.settings import TlsSettings
 
-__all__ = ("client_context", "server_context")
-
 _VERSIONS = {
     "": ssl.TLSVersion.MAXIMUM_SUPPORTED,
     "TLS1.2": ssl.TLSVersion.TLSv1_2,

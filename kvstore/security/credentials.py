@@ -28,8 +28,6 @@ from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
 from kvstore.security.pem_files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
 
-__all__ = ("Credentials", "PROTOCOLS", "TlsSnapshot", "self_signed_pair")
-
 _LOG = logging.getLogger(__name__)
 
 PROTOCOLS: Mapping[str, tuple[str, ...]] = {

@@ -14,8 +14,6 @@ from typing import Any, cast
 from kvstore.security.limits import HANDSHAKE_BYTES_MAX, HANDSHAKE_THREADS, LINGER_S
 from kvstore.security.stream import TlsStream
 
-__all__ = ("HandshakeProtocol", "ConnectionRejectedError", "HandshakePool")
-
 
 class ConnectionRejectedError(ConnectionError):
     """The connection was rejected. The message gives the reason."""

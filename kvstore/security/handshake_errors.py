@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import ssl
 
-__all__ = ("NO_TLS", "describe_error")
-
 NO_TLS = "remote side is not using TLS (an http:// URL where https:// is needed?)"
 _ALERTS = {
     "UNKNOWN_CA": "remote side does not trust the CA that signed our certificate",

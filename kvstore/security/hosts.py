@@ -13,8 +13,6 @@ from typing import Final
 
 from kvstore.security.certificates import normalize_host
 
-__all__ = ("LOOPBACK", "local_hosts")
-
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 _GET_ADDRESS: Final = 0x8915  # SIOCGIFADDR
 _REQUEST: Final = struct.Struct("16s24x")

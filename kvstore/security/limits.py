@@ -4,24 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "BYTES_PER_WRITE",
-    "EXPIRY_CHECK_S",
-    "EXPIRY_WARNING_DAYS",
-    "FILE_BYTES_MAX",
-    "HANDSHAKES_MAX",
-    "HANDSHAKE_BYTES_MAX",
-    "HANDSHAKE_TIMEOUT_S",
-    "HANDSHAKE_THREADS",
-    "LINGER_S",
-    "LOG_INTERVAL_S",
-    "RECORD_BYTES",
-    "REQUEST_BYTES_MAX",
-    "RETRY_S",
-    "RSA_BITS_MAX",
-    "RSA_BITS_MIN",
-)
-
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The handshake timeout, measured from when the connection is accepted."""
 

@@ -15,8 +15,6 @@ from kvstore.base.async_import import load
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS
 
-__all__ = ("Passwords",)
-
 _PENDING_MAX: Final = 50
 """The maximum number of pending attempts per source and user."""
 _PENDING_IN_BACKOFF_MAX: Final = 10

@@ -22,19 +22,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvstore.security.certificates import MESH, extension, pem
 from kvstore.security.limits import FILE_BYTES_MAX
 
-__all__ = (
-    "BadFileError",
-    "LoadedKeyPair",
-    "RevokedSerials",
-    "key_warning",
-    "file_stamp",
-    "read_authorities",
-    "read_listener_authorities",
-    "read_file",
-    "read_pair",
-    "read_revoked",
-)
-
 _CRL = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", re.DOTALL)
 
 

@@ -37,18 +37,6 @@ from kvstore.security.certificates import (
 from kvstore.security.limits import EXPIRY_WARNING_DAYS
 from kvstore.security.pem_files import BadFileError
 
-__all__ = (
-    "CLIENT",
-    "CLIENTS_AUTHORITY",
-    "MEMBER",
-    "MEMBERS_AUTHORITY",
-    "SERVER",
-    "PkiDirectory",
-    "CertificateAction",
-    "hosts_of",
-    "signed_by",
-)
-
 CLIENTS_AUTHORITY: Final = "ca"
 MEMBERS_AUTHORITY: Final = "members-ca"
 SERVER: Final = "server"

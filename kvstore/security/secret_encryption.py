@@ -22,8 +22,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvstore.security.pem_files import BadFileError, file_stamp, key_warning, read_file
 
-__all__ = ("FLAG", "DecryptionError", "SecretCipher", "key_id_of", "read_keys")
-
 _LOG = logging.getLogger(__name__)
 
 FLAG: Final = "secrets-key-file"

@@ -18,8 +18,6 @@ from kvstore.security.pem_files import BadFileError
 from kvstore.security.settings import TlsSettings
 from kvstore.security.tls_acceptor import TlsAcceptor, TlsAcceptorShared, check_names, peer_chain
 
-__all__ = ("TlsDialer", "Security")
-
 _UNIX_SERVER_NAME = "localhost"
 """The name that a server's certificate must match on a Unix socket."""
 

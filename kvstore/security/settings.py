@@ -11,15 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-__all__ = (
-    "TlsWrapper",
-    "LoginConfig",
-    "SecureDialer",
-    "SelfSignedSettings",
-    "TlsSettings",
-    "certificate_user",
-)
-
 _ProtocolFactory = Callable[[], asyncio.Protocol]
 
 

@@ -10,8 +10,6 @@ from typing import Any, Final, NamedTuple
 from kvstore.errors import INVALID_AUTH_TOKEN, VERIFY_ONLY_KEY
 from kvstore.security.settings import LoginConfig
 
-__all__ = ("METHODS", "BadKeyError", "Claims", "SignedTokens", "signed_tokens")
-
 METHODS: Final = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
     *("ES256", "ES384", "ES512", "EdDSA", "HS256", "HS384", "HS512"),

@@ -15,8 +15,6 @@ from typing import Any, cast
 from kvstore.security.handshake_errors import describe_error
 from kvstore.security.limits import BYTES_PER_WRITE, RECORD_BYTES
 
-__all__ = ("TlsStream",)
-
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
     """An established TLS connection: a protocol to the socket, a transport to the application."""

@@ -23,8 +23,6 @@ from kvstore.security.pem_files import BadFileError
 from kvstore.security.settings import TlsSettings
 from kvstore.security.stream import TlsStream
 
-__all__ = ("TlsAcceptor", "TlsAcceptorShared", "check_names", "peer_chain")
-
 _LOG = logging.getLogger(__name__)
 
 _TOO_MANY = "too many concurrent handshakes; dropped the oldest"

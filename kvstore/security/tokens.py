@@ -13,16 +13,6 @@ from hashlib import sha256
 from hmac import compare_digest
 from typing import Final, Generic, TypeVar
 
-__all__ = (
-    "SECRET_PREFIX",
-    "TokenRecord",
-    "Tokens",
-    "digest_of",
-    "index_of",
-    "new_letters",
-    "new_secret",
-)
-
 T = TypeVar("T")
 
 SECRET_PREFIX: Final = "kvstore-"

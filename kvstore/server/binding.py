@@ -14,8 +14,6 @@ from kvstore.security.settings import TlsWrapper
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.urls import ListenUrl
 
-__all__ = ("bind_all", "bind_datagrams", "socket_address", "tls_wrapper")
-
 
 def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
     """Binds a socket to every address of the URLs, or none if any fails.

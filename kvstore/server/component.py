@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
     from kvstore.frontends.http.context import ServerContext
 
-__all__ = ("Component", "ComponentContext", "Configure", "build_components")
-
 
 @dataclass(frozen=True, slots=True)
 class ComponentContext:

@@ -34,16 +34,6 @@ from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_memb
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
 from kvstore.store.node.config import NodeConfig
 
-__all__ = (
-    "GrpcConfig",
-    "ServerConfig",
-    "build_config",
-    "allowed_hosts",
-    "allowed_origins",
-    "build_login_config",
-    "default_http_urls",
-)
-
 DEFAULT_QUOTA_BYTES = 2 * 1024**3
 LARGE_QUOTA_BYTES = 8 * 1024**3
 LARGE_REQUEST_BYTES = 10 * 1024**2

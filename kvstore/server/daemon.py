@@ -66,7 +66,6 @@ if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
     from kvstore.security.server_tls import Security
 
-__all__ = ("READY_LINE", "MakeNode", "over_tcp", "run")
 
 _LOG = logging.getLogger(__name__)
 

@@ -16,8 +16,6 @@ from kvstore.server.exits import ServerStopError
 from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import BadUrlError, ListenUrl, parse_listen
 
-__all__ = ("DnsConfig", "DnsSockets", "bind_dns", "build_dns_config", "consul_checks")
-
 _FLAG = "listen-dns"
 _ANYWHERE = ("0.0.0.0", "::")
 _ATTEMPTS = 20

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-__all__ = ("EXIT_MEANINGS", "ExitCode", "ServerStopError")
-
 
 class ExitCode(IntEnum):
     """The process exit code, which indicates the reason for the exit to a supervisor."""

@@ -9,8 +9,6 @@ from difflib import get_close_matches
 from kvstore.base.flag import Flag, FlagSupport, FlagType
 from kvstore.base.go_values import BadValueError, parse_bool
 
-__all__ = ("GATES", "GATE_FLAGS", "FeatureGate", "gate_flag_table", "parse_gates")
-
 
 @dataclass(frozen=True, slots=True)
 class FeatureGate:

@@ -15,8 +15,6 @@ from kvstore.server.exits import EXIT_MEANINGS
 from kvstore.server.feature_gates import GATES
 from kvstore.server.flags import GROUPS
 
-__all__ = ("help_text", "main", "markdown")
-
 _INTRODUCTION = """# Server configuration flags
 
 The flags of `kvstore serve` have the same names and defaults as in etcd 3.6, so an etcd command

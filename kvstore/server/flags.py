@@ -16,8 +16,6 @@ from kvstore.server.feature_gates import gate_flag_table
 from kvstore.server.registry_flags import CHECK_FLAGS, DNS_FLAGS
 from kvstore.server.security_flags import LOGIN_FLAGS, TLS_FLAGS, WEB_FLAGS
 
-__all__ = ("ETCD_PREFIX", "FLAGS", "FLAGS_BY_NAME", "GROUPS", "OWN_PREFIX", "env_name")
-
 TEXT, BOOL, INT = FlagType.TEXT, FlagType.BOOL, FlagType.INT
 DURATION, LIST = FlagType.DURATION, FlagType.LIST
 

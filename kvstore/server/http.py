@@ -35,12 +35,6 @@ if TYPE_CHECKING:
     from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
 
-__all__ = (
-    "Routes",
-    "serving_api",
-    "HttpServers",
-    "serving_probes",
-)
 
 Listener = tuple[socket.socket, ListenUrl]
 """A bound socket and its URL."""

@@ -29,18 +29,6 @@ from kvstore.server.local_ports import Layout, MemberPorts
 if TYPE_CHECKING:
     from kvstore.security.pki_directory import PkiDirectory
 
-__all__ = (
-    "LocalCluster",
-    "NODE_COLORS",
-    "Palette",
-    "READY_TEXT",
-    "certificates",
-    "make_secrets_keys",
-    "member_environment",
-    "own_command",
-    "render_line",
-    "serve_command",
-)
 
 READY_TEXT = b"ready to serve client requests"
 STOP_WAIT_S = 25.0

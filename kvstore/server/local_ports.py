@@ -12,16 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-__all__ = (
-    "DEFAULT_BASE_PORT",
-    "Layout",
-    "LayoutError",
-    "MemberPorts",
-    "choose_layout",
-    "registry_api_ports",
-    "port_free",
-)
-
 DEFAULT_BASE_PORT = 2379
 MAX_NODES = 7
 """etcd's recommended maximum, because every write waits for a majority."""

@@ -23,16 +23,6 @@ from typing import IO
 
 from kvstore.base.sanitize import escape_unprintable
 
-__all__ = (
-    "LEVELS",
-    "ConsoleFormatter",
-    "JsonFormatter",
-    "LogConfig",
-    "LogWriter",
-    "Rotation",
-    "start_logging",
-)
-
 LEVELS: Mapping[str, int] = {
     "debug": logging.DEBUG,
     "info": logging.INFO,

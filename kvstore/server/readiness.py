@@ -14,16 +14,6 @@ from typing import Final
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.node import Node
 
-__all__ = (
-    "CATCHING_UP",
-    "POLL_S",
-    "has_data",
-    "wait_for_data",
-    "wait_for_leader",
-    "wait_for_learner",
-    "wait_until_published",
-)
-
 _LOG = logging.getLogger(__name__)
 
 POLL_S: Final = 0.02

@@ -18,13 +18,6 @@ if TYPE_CHECKING:
 
     from kvstore.extensions.consul.federation.datacenters import Datacenters
 
-__all__ = (
-    "RegistryApisConfig",
-    "build_datacenters",
-    "build_registry_apis_config",
-    "open_datacenters",
-    "unused_flag_warnings",
-)
 
 _RESERVED_PREFIX: Final = "/kvstore/"
 """The key prefix reserved for the cluster's internal data."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
-__all__ = ("CHECK_FLAGS", "DNS_FLAGS")
-
 TEXT, BOOL = FlagType.TEXT, FlagType.BOOL
 DURATION, LIST = FlagType.DURATION, FlagType.LIST
 

@@ -4,12 +4,6 @@ from __future__ import annotations
 
 from kvstore.base.flag import Flag, FlagType, ignored, implemented
 
-__all__ = (
-    "LOGIN_FLAGS",
-    "TLS_FLAGS",
-    "WEB_FLAGS",
-)
-
 TEXT, BOOL, INT, LIST = FlagType.TEXT, FlagType.BOOL, FlagType.INT, FlagType.LIST
 
 _NO_OWN_CALLS = "the server does not connect to itself, so it needs no client certificate"

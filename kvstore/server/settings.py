@@ -22,7 +22,6 @@ from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, 
 if TYPE_CHECKING:
     from kvstore.base.strict_yaml import SourceNode
 
-__all__ = ("Settings", "UsageError", "parse_setting", "read_settings", "reject_if")
 
 T = TypeVar("T")
 

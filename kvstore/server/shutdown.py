@@ -34,14 +34,6 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 
-__all__ = (
-    "report_stop",
-    "listen_for_eof",
-    "listen_for_signals",
-    "startup_code",
-    "until",
-)
-
 T = TypeVar("T")
 
 _LOG = logging.getLogger("kvstore.server.daemon")

@@ -12,8 +12,6 @@ import os
 import socket
 from collections.abc import Mapping
 
-__all__ = ("Supervisor",)
-
 _LOG = logging.getLogger(__name__)
 _START_BEAT_S = 10.0
 """The interval for extending systemd's startup timeout, which a store rebuild may exceed."""

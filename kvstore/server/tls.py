@@ -11,15 +11,6 @@ from kvstore.security.settings import SelfSignedSettings, TlsSettings
 from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import ListenUrl
 
-__all__ = (
-    "BadTlsSettingError",
-    "VERSIONS",
-    "limits_without_tls",
-    "openssl_ciphers",
-    "tls_for_clients",
-    "tls_for_members",
-)
-
 _SHARED = ("cipher-suites", "tls-min-version", "tls-max-version")
 _CERTIFICATE_FILTERS = ("crl-file", "cert-allowed-cn", "cert-allowed-hostname")
 """The flags that restrict accepted certificates, without their `client-` or `peer-` prefix."""

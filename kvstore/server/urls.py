@@ -9,8 +9,6 @@ from urllib.parse import SplitResult, urlsplit
 
 from kvstore.base.sockets import loopback_hosts
 
-__all__ = ("ListenUrl", "BadUrlError", "check_advertised", "merge_urls", "parse_listen")
-
 _TCP_SCHEMES = ("http", "https")
 _UNIX_SCHEMES = ("unix", "unixs")
 _TLS_SCHEMES = ("https", "unixs")

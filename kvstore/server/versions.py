@@ -9,8 +9,6 @@ from pathlib import Path
 import kvstore
 from kvstore import __version__
 
-__all__ = ("PROTOCOL_VERSION", "build", "version_text", "uncompiled_reason")
-
 PROTOCOL_VERSION = "3.6.0"
 """Reported by Status and /version. Clients use it to detect supported features."""
 

@@ -23,8 +23,6 @@ from typing import Final, NoReturn
 from kvstore.server.exits import ExitCode
 from kvstore.server.logging import LogWriter
 
-__all__ = ("Watchdog", "shut_down_sockets")
-
 _LOG = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 1.0

@@ -19,16 +19,6 @@ from kvstore.cli.exits import CliError
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
 
-__all__ = (
-    "LOG_LEVEL",
-    "envoy_config",
-    "envoy_options",
-    "logging_to_stderr",
-    "parse_flag",
-    "detect_local_address",
-    "config_errors_as_usage",
-    "run_agent",
-)
 
 LOG_LEVEL = click.option(
     "--log-level",

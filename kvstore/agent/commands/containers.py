@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from kvstore.agent.containers.labels import Host
     from kvstore.client.aio import AsyncClient
 
-__all__ = ("containers",)
 
 _CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 """Marker files that Docker and Podman create in every container."""

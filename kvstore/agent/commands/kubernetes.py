@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from kvstore.agent.kubernetes.agent import Settings
     from kvstore.client.aio import AsyncClient
 
-__all__ = ("kubernetes",)
 
 _EXAMPLES = (
     "kvstore agent kubernetes --register='*'             # Kubernetes to the registry",

@@ -20,8 +20,6 @@ from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
 
-__all__ = ("ContainersAgent",)
-
 _LOG = logging.getLogger(__name__)
 _IGNORED_EVENTS = ("exec_", "attach", "detach", "resize", "top")
 """Prefixes of events that cannot affect a registration. Some fire on every health check."""

@@ -13,8 +13,6 @@ from typing import Any, Final
 
 from kvstore.model.checks.thresholds import CheckStatus
 
-__all__ = ("PREFIX", "Container", "read_container", "signal_number")
-
 PREFIX: Final = "kvstore."
 """Prefix of the labels that the agent reads."""
 

@@ -22,8 +22,6 @@ from kvstore.agent.containers.container import (
     signal_number,
 )
 
-__all__ = ("Engine", "EngineError", "EngineResponseError", "Event", "socket_path")
-
 _FILTERS: Final = json.dumps({"type": ["container", "network"]})
 _NOT_FOUND: Final = 404
 

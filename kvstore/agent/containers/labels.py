@@ -32,8 +32,6 @@ from kvstore.model.checks.limits import (
 )
 from kvstore.model.checks.spec import Check, HttpProbe
 
-__all__ = ("SUPPORTED_LABELS", "Host", "services_of")
-
 T = TypeVar("T")
 _WEIGHT_MAX: Final = 65_535
 _ID_CHARS: Final = 12

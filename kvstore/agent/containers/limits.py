@@ -4,16 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "REQUEST_TIMEOUT_S",
-    "RESYNC_INTERVAL_S",
-    "CONNECTIONS_MAX",
-    "EVENT_BYTES_MAX",
-    "BACKOFF_MAX_S",
-    "BACKOFF_MIN_S",
-    "SURVIVED_S",
-)
-
 REQUEST_TIMEOUT_S: Final = 10.0
 """Timeout for engine requests. It does not apply to the event stream."""
 RESYNC_INTERVAL_S: Final = 60.0

@@ -28,8 +28,6 @@ from kvstore.client.registry.values import CheckResult, Health, Selection, Statu
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.thresholds import CheckStatus, worst
 
-__all__ = ("ContainerReconciler",)
-
 _LOG = logging.getLogger(__name__)
 _OWN_CHECK = "container"
 """Check name under which the container's own health is reported."""

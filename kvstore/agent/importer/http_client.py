@@ -15,8 +15,6 @@ from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
 from kvstore.base.tls_contexts import web_context
 
-__all__ = ("SourceCredentials", "SourceResponse", "SourceClient", "split_url")
-
 _OK: Final = 200
 _DENIED: Final = (401, 403)
 _TEXT_CHARS: Final = 200

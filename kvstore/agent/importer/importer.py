@@ -33,8 +33,6 @@ from kvstore.model.names import (
     split_key,
 )
 
-__all__ = ("Importer", "apply_changes", "read_local")
-
 _PREFIX: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
 
 

@@ -4,24 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "REQUEST_TIMEOUT_S",
-    "ATTEMPTS",
-    "MAX_CONCURRENCY",
-    "DELTA_INTERVAL_S",
-    "MISSING_S",
-    "BACKOFF_MAX_S",
-    "BACKOFF_MIN_S",
-    "ROUND_DELAY_FACTOR",
-    "ROUND_DELAY_MIN_S",
-    "TREE_BATCH_BYTES",
-    "TREE_BATCH_NODES",
-    "TREE_NODE_BYTES",
-    "WAIT_S",
-    "ZOOKEEPER_CONNECT_S",
-    "ZOOKEEPER_PIPELINE",
-)
-
 REQUEST_TIMEOUT_S: Final = 30.0
 """Timeout for requests to the source registry."""
 WAIT_S: Final = 60

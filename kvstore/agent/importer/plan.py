@@ -23,16 +23,6 @@ from kvstore.model.instances import (
 from kvstore.model.names import InstanceName, ValidationError, check_instance_id, check_label
 from kvstore.model.registration import after_register
 
-__all__ = (
-    "InstanceChange",
-    "LocalInstance",
-    "ImportPlan",
-    "is_copy",
-    "plan",
-    "plan_removal",
-    "display_name",
-)
-
 _MARK: Final = "imported_from"
 
 

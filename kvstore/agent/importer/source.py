@@ -7,8 +7,6 @@ from typing import NamedTuple, Protocol
 
 from kvstore.model.instances import Instance
 
-__all__ = ("SourceSnapshot", "Source", "SourceError")
-
 
 class SourceError(Exception):
     """A request to the source registry failed. The message contains no secrets."""

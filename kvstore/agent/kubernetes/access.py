@@ -16,8 +16,6 @@ from kvstore.agent.kubernetes.kubeconfig import Kubeconfig, Section
 from kvstore.client.tls import Tls
 from kvstore.client.tls_diagnostics import context_of
 
-__all__ = ("ApiAccess", "from_file", "from_pod", "load_access")
-
 _POD_FILES: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 

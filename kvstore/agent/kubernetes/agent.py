@@ -30,8 +30,6 @@ from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.names import SERVICES_PREFIX, ServiceName, service_prefix
 
-__all__ = ("KubernetesAgent", "Settings")
-
 _LOG = logging.getLogger(__name__)
 _PODS: Final = "/api/v1/pods"
 _LOCK_S: Final = 15

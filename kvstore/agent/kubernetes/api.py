@@ -21,8 +21,6 @@ from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.exec_plugin import Credential
 
-__all__ = ("Api", "GoneError", "ObjectList", "ApiStatusError")
-
 Object = dict[str, Any]
 _UNAUTHORIZED: Final = 401
 _GONE: Final = 410

@@ -25,8 +25,6 @@ from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.kubeconfig import Section
 from kvstore.base.strict_yaml import SourceNode
 
-__all__ = ("Credential", "ExecPlugin", "PluginOutput", "parse_output")
-
 _VERSIONS: Final = ("client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1")
 _EXTENSION: Final = "client.authentication.k8s.io/exec"
 _EXTENSION_DEPTH_MAX: Final = 8

@@ -17,8 +17,6 @@ from kvstore.agent.kubernetes.objects import Name, Object, ObjectCache, wait_cur
 from kvstore.model.instances import Instance, Status, ValidationError
 from kvstore.model.names import check_instance_id
 
-__all__ = ("MANAGED_BY", "SERVICE_NAME", "KubernetesSource", "ServiceSelector", "instances_of")
-
 SERVICE_NAME: Final = "kubernetes.io/service-name"
 MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
 """The label that identifies an EndpointSlice's controller."""

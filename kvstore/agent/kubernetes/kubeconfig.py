@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 
 from kvstore.base.strict_yaml import DocumentError, SourceNode, parse_yaml_stream
 
-__all__ = ("Kubeconfig", "Section")
-
 _FILE_BYTES_MAX: Final = 4 * 1024**2
 _KINDS: Final = ("context", "cluster", "user")
 

@@ -4,26 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "REQUEST_TIMEOUT_S",
-    "MAX_CONCURRENCY",
-    "ENDPOINTS",
-    "PAGE",
-    "BACKOFF_MAX_S",
-    "BACKOFF_MIN_S",
-    "PLUGIN_OUTPUT_BYTES",
-    "PLUGIN_TIMEOUT_S",
-    "REQUEST_BURST",
-    "REQUESTS_PER_S",
-    "RESYNC_S",
-    "RETRY_AFTER_MAX_S",
-    "RETRY_S",
-    "SHORT_WATCH_S",
-    "STABLE_WATCH_S",
-    "TEXT_CHARS",
-    "WATCH_S",
-)
-
 PAGE: Final = 500
 """Page size for lists."""
 REQUEST_TIMEOUT_S: Final = 30.0

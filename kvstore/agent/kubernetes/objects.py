@@ -16,8 +16,6 @@ from kvstore.agent.kubernetes.api import Api, GoneError
 from kvstore.agent.kubernetes.problems import ProblemLog
 from kvstore.agent.kubernetes.work_queue import backoff_s
 
-__all__ = ("ObjectCache", "Name", "Object", "name_of", "wait_current")
-
 Object = dict[str, Any]
 
 

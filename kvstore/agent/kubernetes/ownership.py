@@ -7,8 +7,6 @@ from typing import Final
 from kvstore.agent.kubernetes.from_kubernetes import MANAGED_BY, MANAGER
 from kvstore.agent.kubernetes.objects import Object
 
-__all__ = ("OWNER_LABEL", "is_managed", "with_fields")
-
 OWNER_LABEL: Final = "app.kubernetes.io/managed-by"
 
 

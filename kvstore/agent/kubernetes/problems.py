@@ -5,8 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Hashable, Iterable
 
-__all__ = ("ProblemLog",)
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -28,8 +28,6 @@ from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, decode
 from kvstore.model.names import ValidationError, split_key
 
-__all__ = ("SERVICES", "SLICES", "Publisher")
-
 _LOG = logging.getLogger(__name__)
 SERVICES: Final = "/api/v1/services"
 SLICES: Final = "/apis/discovery.k8s.io/v1/endpointslices"

@@ -13,8 +13,6 @@ from typing import Generic, TypeVar
 
 from kvstore.agent.kubernetes import limits
 
-__all__ = ("WorkQueue", "backoff_s")
-
 K = TypeVar("K", bound=Hashable)
 
 

@@ -15,8 +15,6 @@ from kvstore.agent.on_change.settings import ServiceArgument
 from kvstore.client.registry.values import Instance, to_json
 from kvstore.model.checks.addresses import is_host
 
-__all__ = ("InstanceData", "as_json", "instance_data", "variables")
-
 InstanceData = Mapping[str, Any]
 """The data for one instance."""
 

@@ -4,18 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "DEBOUNCE_S",
-    "RETRY_MAX_S",
-    "RETRY_MIN_S",
-    "SERVICES_MAX",
-    "TEMPLATES_MAX",
-    "TEMPLATE_BYTES_MAX",
-    "VARIABLES_BYTES_MAX",
-    "VARIABLE_BYTES_MAX",
-    "WAIT_MAX_S",
-)
-
 DEBOUNCE_S: Final = 1.0
 WAIT_MAX_S: Final = 5.0
 """Maximum debounce delay for a service that keeps changing."""

@@ -25,8 +25,6 @@ from kvstore.client.base import connection_of
 from kvstore.client.errors import DeadlineError
 from kvstore.client.registry.resolving import subscriber_name
 
-__all__ = ("OnChangeRunner",)
-
 _LOG = logging.getLogger(__name__)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)

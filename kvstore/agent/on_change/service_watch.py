@@ -15,8 +15,6 @@ from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import Health, Selection
 from kvstore.client.registry.view import EMPTY, apply_update
 
-__all__ = ("ServiceWatch",)
-
 _LOG = logging.getLogger(__name__)
 
 

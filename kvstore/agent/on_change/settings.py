@@ -11,8 +11,6 @@ from kvstore.agent.config import ConfigError, check_label
 from kvstore.agent.on_change import limits
 from kvstore.client.registry.values import HEALTHY, Selection, ServiceName
 
-__all__ = ("ServiceArgument", "Settings", "parse_services")
-
 
 class ServiceArgument(NamedTuple):
     """A service and its spelling on the command line."""

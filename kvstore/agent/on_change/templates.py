@@ -24,8 +24,6 @@ from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.instance_data import InstanceData
 from kvstore.agent.on_change.settings import ServiceArgument
 
-__all__ = ("BadTemplateError", "TemplateFile", "replace_file")
-
 _NEW_FILE: Final = 0o644
 _CANNOT_REPLACE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
 """Errors that prevent an atomic replacement.

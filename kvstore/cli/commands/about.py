@@ -8,8 +8,6 @@ from kvstore import __version__
 from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
 from kvstore.server.versions import PROTOCOL_VERSION
 
-__all__ = ("completion", "version")
-
 _SHELLS = ("bash", "zsh", "fish")
 
 

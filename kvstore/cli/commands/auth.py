@@ -10,8 +10,6 @@ from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientGroup
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_MISSING, EtcdError
 
-__all__ = ("auth", "disable", "enable", "status")
-
 
 @click.group(
     cls=ClientGroup,

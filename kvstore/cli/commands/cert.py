@@ -18,7 +18,6 @@ from kvstore.cli.options import ClientCommand, ClientGroup
 if TYPE_CHECKING:
     from kvstore.security.pki_directory import CertificateAction, PkiDirectory
 
-__all__ = ("cert",)
 
 _DIRECTORY = "certs"
 _directory = click.argument(

@@ -15,18 +15,6 @@ from kvstore.cli.exits import ERROR, CliError, bad_args, describe_error
 from kvstore.cli.options import ClientCommand, ClientGroup, TextGroup
 from kvstore.errors import EtcdError
 
-__all__ = (
-    "alarm",
-    "defrag",
-    "disarm",
-    "endpoint",
-    "hashkv",
-    "health",
-    "list_",
-    "move_leader",
-    "status",
-)
-
 T = TypeVar("T")
 
 _PARALLEL = 16

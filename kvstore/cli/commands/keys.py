@@ -20,16 +20,6 @@ from kvstore.cli.options import ClientCommand, TextCommand
 from kvstore.cli.printers import emit
 from kvstore.client.enums import SortOrder, SortTarget
 
-__all__ = (
-    "compaction",
-    "delete",
-    "delete_arguments",
-    "get",
-    "get_arguments",
-    "put",
-    "put_arguments",
-)
-
 _ONE_OF = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
 _ORDERS = {"": "NONE", "ASCEND": "ASCEND", "DESCEND": "DESCEND"}
 _TARGETS = {

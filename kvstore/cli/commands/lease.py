@@ -13,15 +13,6 @@ from kvstore.cli.exits import BAD_CONNECTION, CliError
 from kvstore.cli.options import TextGroup
 from kvstore.errors import LEASE_NOT_FOUND
 
-__all__ = (
-    "grant",
-    "keep_alive",
-    "lease",
-    "list_",
-    "revoke",
-    "timetolive",
-)
-
 _RENEWALS_PER_TTL = 3
 
 

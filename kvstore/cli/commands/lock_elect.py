@@ -15,8 +15,6 @@ from kvstore.cli.leased_command import run_while_held
 from kvstore.cli.options import CleanUpCommand
 from kvstore.cli.signals import termination_interrupts
 
-__all__ = ("elect", "lock")
-
 
 @click.command(
     cls=CleanUpCommand,

@@ -11,16 +11,6 @@ from kvstore.cli.go_format import quoted
 from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
 
-__all__ = (
-    "add",
-    "list_",
-    "member",
-    "promote",
-    "remove",
-    "replace",
-    "update",
-)
-
 _SCHEMES = ("http://", "https://", "unix://", "unixs://")
 
 

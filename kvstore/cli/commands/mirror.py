@@ -28,8 +28,6 @@ from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.passwords import split_user
 from kvstore.model.key_copies import Copy, Excluded, PendingWrites
 
-__all__ = ("make_mirror",)
-
 _PROGRESS_INTERVAL_S = 30.0
 _TTL_CACHE_MAX: Final = 100_000
 _RENEWALS: Final = 3

@@ -18,8 +18,6 @@ from kvstore.cli.options import DURATION, CleanUpCommand
 from kvstore.cli.progress import progress_bar
 from kvstore.errors import EtcdError
 
-__all__ = ("perf",)
-
 
 class _Load(NamedTuple):
     clients: int

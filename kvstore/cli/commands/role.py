@@ -11,16 +11,6 @@ from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import TextGroup
 
-__all__ = (
-    "add",
-    "delete",
-    "get",
-    "grant_permission",
-    "list_",
-    "revoke_permission",
-    "role",
-)
-
 _prefix = click.option("--prefix", is_flag=True, help="Apply to all keys with the prefix KEY.")
 _from_key = click.option(
     "--from-key",

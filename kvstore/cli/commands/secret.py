@@ -12,8 +12,6 @@ from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
 
-__all__ = ("secret",)
-
 
 @click.group(
     cls=ClientGroup,

@@ -29,14 +29,6 @@ from kvstore.extensions.backups.cli.sources import (
 from kvstore.extensions.backups.objects import is_url
 from kvstore.server.urls import BadUrlError, check_advertised
 
-__all__ = (
-    "list_backups",
-    "restore",
-    "save",
-    "snapshot",
-    "status",
-)
-
 
 @click.group(
     cls=ClientGroup,

@@ -20,7 +20,6 @@ from kvstore.extensions.backups.cli.sources import BackupSource, source_options
 if TYPE_CHECKING:
     from kvstore.cli.prefix_restore import Difference
 
-__all__ = ("restore_prefix",)
 
 _SELECTORS: Final = {
     "prefix": "keys with prefix",

@@ -34,8 +34,6 @@ from kvstore.client.txn import (
     Version,
 )
 
-__all__ = ("parse_compare", "parse_operation", "split_words", "txn", "unquoted")
-
 
 @click.command(
     cls=TextCommand,

@@ -11,21 +11,6 @@ from kvstore.cli.options import ClientCommand, TextGroup
 from kvstore.cli.passwords import prompt_new_password, wipe
 from kvstore.cli.printers import emit
 
-__all__ = (
-    "add",
-    "create",
-    "delete",
-    "get",
-    "grant_role",
-    "list_",
-    "passwd",
-    "revoke",
-    "revoke_role",
-    "token",
-    "tokens",
-    "user",
-)
-
 _interactive = click.option(
     "--interactive/--no-interactive",
     default=True,

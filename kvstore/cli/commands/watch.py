@@ -19,8 +19,6 @@ from kvstore.cli.go_format import quoted
 from kvstore.cli.options import TextCommand
 from kvstore.errors import EtcdError
 
-__all__ = ("watch",)
-
 _SEPARATOR = "kvstore.cli.watch.command"
 _ARGUMENTS = "bad number of arguments"
 

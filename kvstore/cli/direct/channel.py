@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvstore.client.logins import Metadata
     from kvstore.client.tls import Tls
 
-__all__ = ("Channel",)
 
 _READ_BYTES: Final = 1 << 18
 _NEXT_ADDRESS_S: Final = 0.25

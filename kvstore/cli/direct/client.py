@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from kvstore.client.endpoints import Endpoint
     from kvstore.client.logins import Metadata
 
-__all__ = ("DirectClient", "is_supported")
 
 T = TypeVar("T")
 

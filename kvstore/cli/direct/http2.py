@@ -11,8 +11,6 @@ from typing import Final
 
 from kvstore.errors import Code
 
-__all__ = ("OK_TRAILERS", "Http2Client", "NotProcessedError", "StatusError")
-
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PUSH_PROMISE = 0, 1, 3, 4, 5
 _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 6, 7, 8, 9

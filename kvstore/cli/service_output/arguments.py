@@ -12,17 +12,6 @@ from kvstore.cli.options import RenamedOption, global_values
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE
 
-__all__ = (
-    "EVERY_NAMESPACE",
-    "caller_options",
-    "candidates",
-    "instance_argument",
-    "namespace_option",
-    "selection",
-    "selection_options",
-    "service_argument",
-)
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _COMPLETION_TIMEOUT_S = 1.0

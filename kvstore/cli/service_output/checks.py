@@ -11,8 +11,6 @@ from kvstore.client.registry.values import Check, check_of
 from kvstore.model.checks import spec
 from kvstore.model.fields import PROBES
 
-__all__ = ("of_json", "from_options")
-
 
 def from_options(specs: Iterable[str]) -> tuple[Check, ...]:
     """Parses --check values: `http://…`, `/path`, `tcp`, `tcp://host:port`, `grpc`,

@@ -7,8 +7,6 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-__all__ = ("BOLD", "DIM", "Cell", "Style", "columns", "truncate", "sanitize", "width_of")
-
 BOLD = "1"
 DIM = "2"
 _GAP = "  "

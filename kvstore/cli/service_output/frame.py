@@ -28,8 +28,6 @@ from kvstore.cli.service_output.views import (
 )
 from kvstore.client.registry.values import InstanceEvent, ServiceName, Status
 
-__all__ = ("Size", "draw", "services_table")
-
 _BAR_WIDTH: Final = 10
 _CHANGES_MAX: Final = 10
 _NOTES_MAX: Final = 3

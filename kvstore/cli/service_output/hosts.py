@@ -19,14 +19,6 @@ from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
 if TYPE_CHECKING:
     from kvstore.client.blocking import Client
 
-__all__ = (
-    "DrainOutcome",
-    "drain_targets",
-    "drain_all",
-    "instances_at",
-    "resolve_names",
-    "merge_results",
-)
 
 _MAX_CONCURRENCY: Final = 64
 """Maximum number of concurrent drain requests. Each may wait for acknowledgments."""

@@ -13,8 +13,6 @@ from kvstore.cli.service_output.columns import sanitize
 from kvstore.cli.service_output.present import print_notes
 from kvstore.extensions.consul.importer.keys import KeyCopyResult
 
-__all__ = ("ImportReporter",)
-
 
 class _Line(NamedTuple):
     what: str

@@ -24,18 +24,6 @@ if TYPE_CHECKING:
     )
     from kvstore.client.registry.values import InstanceEvent, SelfPreservationState, Settings
 
-__all__ = (
-    "deregistered",
-    "drained",
-    "event",
-    "explanation",
-    "self_preservation",
-    "history",
-    "instances",
-    "settings",
-    "summaries",
-)
-
 
 def instances(value: Iterable[Instance]) -> list[dict[str, Any]]:
     return [to_json(each) for each in value]

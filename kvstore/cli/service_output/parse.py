@@ -14,8 +14,6 @@ from kvstore.cli.exits import bad_args
 from kvstore.client.registry.values import Check, Instance, Status
 from kvstore.model.fields import FIELDS, Kind
 
-__all__ = ("MAIN_PORT", "from_json", "pairs", "ports", "parse_status", "with_fields")
-
 MAIN_PORT: Final = "main"
 """Default name for an unnamed port."""
 

@@ -22,17 +22,6 @@ from kvstore.cli.service_output.views import TableView
 from kvstore.client.call import Unary
 from kvstore.errors import EtcdError
 
-__all__ = (
-    "call_registry",
-    "check_format",
-    "now_ms",
-    "print_notes",
-    "show",
-    "show_json",
-    "show_lines",
-    "print_result",
-)
-
 T = TypeVar("T")
 
 _NO_NAMESPACE = r"there is no namespace '([a-z0-9-]+)'"

@@ -16,8 +16,6 @@ from typing import Any, Self
 from kvstore.cli.service_output.frame import Size
 from kvstore.cli.service_output.top_state import parse_keys
 
-__all__ = ("Terminal",)
-
 _ENTER = "\x1b[?1049h\x1b[?25l"
 """Switches to the alternate screen and hides the cursor."""
 _LEAVE = "\x1b[?25h\x1b[?1049l"

@@ -8,8 +8,6 @@ from kvstore.base import go_values
 from kvstore.base.go_values import BadValueError
 from kvstore.cli.exits import bad_args
 
-__all__ = ("age", "clock", "format_time", "parse_moment", "whole_seconds")
-
 _MINUTE_S, _HOUR_S, _DAY_S = 60, 3_600, 86_400
 
 

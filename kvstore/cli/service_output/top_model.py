@@ -10,8 +10,6 @@ from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, ServiceName, Status
 from kvstore.model.routability import routable
 
-__all__ = ("TopModel", "ServiceRow")
-
 CHANGES_MAX: Final = 200
 """Number of recent changes to retain."""
 

@@ -12,8 +12,6 @@ from typing import Any, Final
 from kvstore.cli.service_output.top_model import ServiceRow
 from kvstore.client.registry.values import ServiceName, Status
 
-__all__ = ("ORDERS", "Key", "TopState", "parse_keys", "handle_key", "visible")
-
 
 class Key(StrEnum):
     """Special keys."""

@@ -30,27 +30,6 @@ if TYPE_CHECKING:
         Settings,
     )
 
-__all__ = (
-    "EVENT_COLORS",
-    "REMOVAL_EVENTS",
-    "STALE",
-    "STATUS_COLORS",
-    "TableView",
-    "acknowledged",
-    "instance_notes",
-    "service_notes",
-    "details",
-    "events",
-    "explanation",
-    "self_preservation_note",
-    "self_preservation_table",
-    "instances",
-    "past",
-    "reason_text",
-    "services",
-    "settings",
-    "status_cell",
-)
 
 GREEN, YELLOW, RED, BLUE, MAGENTA, CYAN = "32", "33", "31", "34", "35", "36"
 STALE: Final = "30;43"

@@ -16,8 +16,6 @@ from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, reject_if
 
-__all__ = ("configure_audit",)
-
 
 def configure_audit(settings: Settings, _notes: list[str]) -> Component | None:
     """Validates the audit flags. Raises UsageError."""

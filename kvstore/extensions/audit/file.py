@@ -11,8 +11,6 @@ from pathlib import Path
 
 from kvstore.extensions.audit.settings import AuditSettings
 
-__all__ = ("AuditFile",)
-
 _LOG = logging.getLogger(__name__)
 _STAMP = "%Y-%m-%dT%H-%M-%S.%f"
 _STAMP_PATTERN = r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}"

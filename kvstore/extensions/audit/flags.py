@@ -5,8 +5,6 @@ from __future__ import annotations
 from kvstore.base.flag import Flag, FlagType, implemented
 from kvstore.extensions.audit.settings import KINDS
 
-__all__ = ("AUDIT_FLAGS",)
-
 AUDIT_FLAGS: tuple[Flag, ...] = tuple(
     implemented(name, kind, default, text, is_extension=True)
     for name, kind, default, text in (

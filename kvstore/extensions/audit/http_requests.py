@@ -26,8 +26,6 @@ from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.server import PORT
 from kvstore.registry.authorization import PRINCIPAL
 
-__all__ = ("audit_middleware", "describe")
-
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST)
 _ACL_PATH: Final = re.compile(r"(/v1/+acl/+[^/]*/).+", re.DOTALL)
 """Consul's legacy ACL endpoints have a token in the path, even if sent to the wrong port."""

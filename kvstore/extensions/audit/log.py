@@ -19,8 +19,6 @@ from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN, AuditSettings
 from kvstore.model.names import SERVICES_PREFIX
 
-__all__ = ("DENIALS_PER_SECOND", "AuditLog", "PrefixFilter", "AuditWriter")
-
 _LOG = logging.getLogger(__name__)
 DENIALS_PER_SECOND: Final = 100
 """Per API. Anyone can cause denials, and a flood must not displace the record of changes."""

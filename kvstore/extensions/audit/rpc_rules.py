@@ -14,8 +14,6 @@ from kvstore.extensions.audit.settings import CHANGE, LOGIN, READ
 from kvstore.extensions.zookeeper.audited_paths import acl_entries, without_secrets
 from kvstore.pb import auth_pb2, authorization_pb2, registry_pb2, rpc_pb2  # noqa: F401 - for message_types
 
-__all__ = ("AUDIT_RULES", "DEFAULT_RULE", "AuditRule")
-
 _Describe = Callable[[Any, Any], Fields]
 
 

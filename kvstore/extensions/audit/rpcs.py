@@ -50,8 +50,6 @@ from kvstore.frontends.grpc.service import message_types
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import AuthMethod, Principal
 
-__all__ = ("actor_of", "install_auditing", "keys_and_leases", "revisions")
-
 _PUT: Final = "/etcdserverpb.KV/Put"
 _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-__all__ = ("CHANGE", "DENIED", "KINDS", "LOGIN", "READ", "AuditSettings")
-
 CHANGE: Final = "change"
 LOGIN: Final = "login"
 READ: Final = "read"

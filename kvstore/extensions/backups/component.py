@@ -10,8 +10,6 @@ from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 
-__all__ = ("configure_backups",)
-
 
 def configure_backups(settings: Settings, _notes: list[str]) -> Component | None:
     """Returns the component, or None without a destination. Raises UsageError."""

@@ -46,7 +46,6 @@ from kvstore.store.storage.errors import StorageError
 if TYPE_CHECKING:
     from kvstore.extensions.backups.encryption import Keyring
 
-__all__ = ("Destination", "open_destination")
 
 _LOG = logging.getLogger(__name__)
 

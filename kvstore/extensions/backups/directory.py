@@ -12,8 +12,6 @@ from typing import Final
 from kvstore.extensions.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
 from kvstore.extensions.backups.objects import read_chunks
 
-__all__ = ("DirectoryStore",)
-
 _PART: Final = ".part"
 _SYNC_BYTES: Final = 8 << 20
 """Limits unsynced data, so that a WAL on the same disk never waits for a whole backup."""

@@ -13,8 +13,6 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-__all__ = ("compress", "decompress")
-
 
 def compress(chunks: Iterable[bytes]) -> Iterator[bytes]:
     compressor = zstd.ZstdCompressor(options={zstd.CompressionParameter.checksum_flag: 1})

@@ -23,8 +23,6 @@ from kvstore.security.pem_files import BadFileError
 from kvstore.security.secret_encryption import read_keys
 from kvstore.store.backup.unpacking import ENCRYPTED_MAGIC as MAGIC
 
-__all__ = ("Keyring",)
-
 _ID_BYTES: Final = 8
 _SALT_BYTES: Final = 32
 _HEADER_BYTES: Final = len(MAGIC) + _ID_BYTES + _SALT_BYTES

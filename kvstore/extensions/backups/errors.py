@@ -1,7 +1,5 @@
 """The errors of backup destinations. Their messages are addressed to the operator."""
 
-__all__ = ("BackupError", "CorruptBackupError", "MissingObjectError", "UnreadableObjectError")
-
 
 class BackupError(Exception):
     """A backup or its destination cannot be used."""

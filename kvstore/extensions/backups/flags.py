@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
-__all__ = ("BACKUP_FLAGS",)
-
 BACKUP_FLAGS: tuple[Flag, ...] = (
     implemented(
         "backup-destination",

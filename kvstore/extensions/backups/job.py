@@ -32,8 +32,6 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.results import ReadResult
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
 
-__all__ = ("LINEAGE_KEY", "BackupJobs", "BackupSettings", "JobError")
-
 _LOG = logging.getLogger(__name__)
 
 LINEAGE_KEY: Final = b"/kvstore/backups/lineage"

@@ -32,8 +32,6 @@ from kvstore.extensions.backups.objects import CHUNK_BYTES
 from kvstore.extensions.backups.retention import expired
 from kvstore.extensions.backups.selection import latest_of
 
-__all__ = ("run_job", "check_latest")
-
 _NICE: Final = 10
 _CLEANUP_S: Final = 3.0
 _INCOMPLETE_AGE_S: Final = 24 * 3600.0

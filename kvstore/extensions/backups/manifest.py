@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from kvstore.extensions.backups.errors import CorruptBackupError, UnreadableObjectError
 
-__all__ = ("MAX_MANIFEST_BYTES", "SUFFIX", "Manifest", "backup_name_of", "new_name", "time_of")
-
 SUFFIX: Final = ".json"
 MAX_MANIFEST_BYTES: Final = 1 << 20
 _FORMAT: Final = 1

@@ -17,8 +17,6 @@ from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
 from kvstore.store.node.node import Node
 
-__all__ = ("MarkRecorder", "recording_marks")
-
 _LOG = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 1.0

@@ -7,8 +7,6 @@ import re
 from collections.abc import Generator, Iterable
 from typing import Any, BinaryIO, Final, Protocol
 
-__all__ = ("CHUNK_BYTES", "MAX_READERS", "ObjectStore", "as_file", "is_url", "read_chunks")
-
 CHUNK_BYTES: Final = 1 << 20
 MAX_READERS: Final = 16
 """The number of threads that may call `get` at a time."""

@@ -8,8 +8,6 @@ from itertools import accumulate, pairwise, starmap
 
 from kvstore.extensions.backups.manifest import Manifest
 
-__all__ = ("expired",)
-
 
 def expired(
     backups: Sequence[Manifest], verified: Manifest, *, count: int, age_s: float

@@ -28,7 +28,6 @@ except ImportError:
         "cannot use an S3 destination: botocore is not installed; run: pip install 'kvstore[s3]'"
     ) from None
 
-__all__ = ("S3Store",)
 
 _PART_BYTES: Final = 8 << 20
 """S3 allows 10,000 parts, so an object can have 78 GiB. Some servers require equal parts."""

@@ -12,8 +12,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final, TypeVar
 
-__all__ = ("GoodBackup", "MemberStatus", "next_member", "newest")
-
 T = TypeVar("T")
 
 _MIN_TAKEOVER_S: Final = 10.0

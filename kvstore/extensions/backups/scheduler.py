@@ -18,8 +18,6 @@ from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
 
-__all__ = ("Scheduler",)
-
 _LOG = logging.getLogger(__name__)
 
 _MAX_POLL_S: Final = 5.0

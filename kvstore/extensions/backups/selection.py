@@ -17,8 +17,6 @@ from typing import Final
 from kvstore.extensions.backups.errors import BackupError
 from kvstore.extensions.backups.manifest import Manifest
 
-__all__ = ("latest_of", "of_one_cluster")
-
 _MAX_SKEW_S: Final = 60.0
 """How far a backup's time may be ahead of this host's clock."""
 _TAKEOVER_S: Final = 10.0

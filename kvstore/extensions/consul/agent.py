@@ -46,8 +46,6 @@ from kvstore.model.addresses import is_wildcard
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
 
-__all__ = ("AgentWrites", "AgentReads", "check_meta", "unknown_service")
-
 _LOG = logging.getLogger(__name__)
 
 _META_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")

@@ -54,9 +54,6 @@ from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
 from kvstore.frontends.http.fast_path import started_write
 from kvstore.model.names import ValidationError
 
-__all__ = ("RouteGroup", "Handler", "Router", "Routes", "key_groups", "make_app", "service_groups")
-
-
 Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 Routes = Mapping[tuple[str, str], Handler]
 """Handlers by method and path, such as ("GET", "catalog/services") and ("GET",

@@ -18,8 +18,6 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.times import rfc3339
 
-__all__ = ("AutopilotEndpoints",)
-
 _TRAILING_ENTRIES_MAX: Final = 250
 """A member that lacks more committed entries is unhealthy. This is Consul's default."""
 _UNKNOWN: Final = RaftPosition(0, 0, 0, 0, 0, 0)

@@ -17,19 +17,6 @@ from typing import Any, Final
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.frontends.http.api_base import ApiError
 
-__all__ = (
-    "AGENT_CHECK",
-    "AGENT_SERVICE",
-    "CATALOG_DEREGISTRATION",
-    "CATALOG_REGISTRATION",
-    "CHECK_UPDATE",
-    "TXN_CHECK",
-    "TXN_NODE",
-    "TXN_SERVICE",
-    "ObjectSchema",
-    "read",
-)
-
 FieldParser = Callable[[Any, str], Any]
 """Converts a JSON value, given the name of its field. Raises `ApiError`."""
 

@@ -39,9 +39,6 @@ from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.registry.authorization import may_read
 
-__all__ = ("CatalogEndpoints",)
-
-
 Rows = list[dict[str, Any]]
 _TRUE: Final = ConsulResult(True)
 

@@ -39,8 +39,6 @@ from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.service import address_and_ports
 
-__all__ = ("READING", "PendingCatalog", "ObjectOperation", "ResultBuilder", "catalog_service")
-
 READING: Final = "get"
 _WEIGHT_MAX: Final = 65_535
 ResultBuilder = Callable[[int], dict[str, Any]]

@@ -15,8 +15,6 @@ from typing import TypeAlias
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.long_poll import BatchWaker, Waiters, completed_wait
 
-__all__ = ("ChangeIndex", "Topic")
-
 Topic: TypeAlias = Hashable
 
 

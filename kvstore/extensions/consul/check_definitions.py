@@ -22,16 +22,6 @@ from kvstore.model.checks.spec import BadCheckError, Check
 from kvstore.model.limits import DURATION_MAX_S
 from kvstore.model.names import ValidationError
 
-__all__ = (
-    "STATUSES",
-    "CheckRequest",
-    "CheckDefinition",
-    "parse_catalog_check",
-    "parse_agent_check",
-    "parse_service_checks",
-    "registry_check_name",
-)
-
 _HASH_CHARS: Final = 16
 STATUSES: Final = ("passing", "warning", "critical")
 _TARGETS: Final = ("HTTP", "TCP", "GRPC", "UDP", "H2PING", "OSService")

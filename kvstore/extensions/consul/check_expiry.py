@@ -45,8 +45,6 @@ from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
 from kvstore.store.node.users import MEMBER
 
-__all__ = ("CheckReaper", "CriticalTimer")
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -42,28 +42,6 @@ from kvstore.model.instances import Instance, Reason, Status, ValidationError, c
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
 from kvstore.model.times import milliseconds, rfc3339
 
-__all__ = (
-    "EXPIRED",
-    "NO_REASON",
-    "SERVICE_MAINTENANCE",
-    "CheckState",
-    "after_node_check",
-    "after_check_update",
-    "checks_of",
-    "critical_since_ms",
-    "definitions_of",
-    "with_checks",
-    "has_result",
-    "heartbeat_check",
-    "in_node_maintenance",
-    "in_service_maintenance",
-    "with_maintenance",
-    "maintenance_of",
-    "with_check",
-    "without_check",
-    "consul_output",
-)
-
 EXPIRED: Final = "TTL expired"
 _MAINTENANCE_STATUSES: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)
 _NODE: Final = "_node"

@@ -17,8 +17,6 @@ from kvstore.extensions.consul.response import DENIED, ConsulResult
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 
-__all__ = ("CONSUL_VERSION", "ClusterEndpoints", "Server", "servers_of")
-
 CONSUL_VERSION: Final = "1.22.0"
 """The Consul version whose API is emulated."""
 _ALIVE: Final = 1

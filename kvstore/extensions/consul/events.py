@@ -30,8 +30,6 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 
-__all__ = ("EventEndpoints",)
-
 _FILTERS: Final = {"node": "NodeFilter", "service": "ServiceFilter", "tag": "TagFilter"}
 _ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
 

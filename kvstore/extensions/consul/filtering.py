@@ -26,21 +26,6 @@ import re2
 from kvstore.base.go_values import BadValueError, parse_bool
 from kvstore.frontends.http.api_base import ApiError
 
-__all__ = (
-    "AGENT_SERVICES",
-    "CATALOG_SERVICE",
-    "CHECKS",
-    "HEALTH_SERVICE",
-    "NODES",
-    "SERVICES",
-    "SERVICE_NAMES",
-    "PatternError",
-    "Fields",
-    "Pattern",
-    "Predicate",
-    "read_filter",
-)
-
 Predicate: TypeAlias = Callable[[Any], bool]
 """Returns whether a row matches."""
 

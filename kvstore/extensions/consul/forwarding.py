@@ -24,8 +24,6 @@ from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 
-__all__ = ("FORWARDED_BY_HEADER", "DatacenterForwarder", "WrongDatacenterError")
-
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""
 _REQUEST_HEADERS: Final = (

@@ -12,8 +12,6 @@ from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_c
 from kvstore.extensions.consul.view import ANY_STATE, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
 
-__all__ = ("HealthEndpoints",)
-
 Rows = list[dict[str, Any]]
 
 

@@ -30,8 +30,6 @@ from kvstore.model.key_copies import Copy, PendingWrites, Rule
 from kvstore.model.names import node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 
-__all__ = ("ConsulKeys", "check_node", "check_query", "check_service")
-
 _IN_USE: Final = "a Consul session depends on it"
 _SEMAPHORE: Final = 0xE0F69A2BAA414DE0
 """The flags of a semaphore's keys. One of them lists the holders, and no session holds it."""

@@ -29,8 +29,6 @@ from kvstore.frontends.http.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvstore.store.node.node import Node
 
-__all__ = ("KeyWatches", "RevisionedResult")
-
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its
 modify index, which clients take from the header and use for check-and-set."""

@@ -18,8 +18,6 @@ from kvstore.extensions.consul.response import ConsulResult, bytes_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 
-__all__ = ("KvEndpoints",)
-
 _NUMBER_MAX: Final = (1 << 64) - 1
 _MISSING: Final = ConsulResult(status=HTTPStatus.NOT_FOUND, body=b"", content_type="")
 _SANDBOX: Final = {"Content-Security-Policy": "sandbox"}

@@ -19,17 +19,6 @@ from kvstore.extensions.consul.model.keys import (
     key_text,
 )
 
-__all__ = (
-    "READING",
-    "TREES",
-    "VERBS",
-    "PendingKeys",
-    "InvalidOperationError",
-    "KvOperation",
-    "KvOutcome",
-    "PreconditionError",
-)
-
 
 class PreconditionError(Exception):
     """An operation's precondition does not hold."""

@@ -60,8 +60,6 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.write_path import ConflictError
 
-__all__ = ("ExtraOperations", "DeniedError", "KeyStore", "ReadResult", "transaction")
-
 ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""
 _READ_BUDGET_EXCEEDED: Final = EtcdError(

@@ -16,8 +16,6 @@ from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.store.node.node import Node
 
-__all__ = ("LockDelays",)
-
 
 class LockDelays:
     """One member's lock delays. Call `start` before `is_delayed`."""

@@ -44,17 +44,6 @@ from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 
-__all__ = (
-    "EVERYTHING",
-    "EntryWithNode",
-    "ServiceReader",
-    "Selecting",
-    "routable_rows",
-    "rows_of",
-    "requested_service",
-    "serialize",
-)
-
 T = TypeVar("T")
 Row = dict[str, Any]
 BuildValue = Callable[[], Awaitable[Any]]

@@ -35,8 +35,6 @@ from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member
 
-__all__ = ("NodeUpdate", "NodeKeys", "NodeCallback")
-
 _TTL: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]

@@ -18,8 +18,6 @@ from kvstore.model.instances import Instance
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import ValidationError
 
-__all__ = ("ALIVE", "ALIVE_AGENT", "MAINTENANCE", "ConsulNode", "NodeCheck", "node_id")
-
 ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""
 MAINTENANCE: Final = "_node_maintenance"

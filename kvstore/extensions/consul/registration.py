@@ -49,8 +49,6 @@ from kvstore.registry.errors import TERM_ENDED
 from kvstore.registry.leader_writes import IF_TERM, caught_up_term
 from kvstore.registry.write_path import ConflictError
 
-__all__ = ("Registrar",)
-
 T = TypeVar("T")
 _Owner: TypeAlias = ConsulNode | Instance
 """The node or service that a check belongs to."""

@@ -26,8 +26,6 @@ from kvstore.frontends.http.replays import Write
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.users import Principal, UserPermissions
 
-__all__ = ("ConsulRequest", "agent_of", "json_of")
-
 T = TypeVar("T")
 
 _DECODE_FAILED: Final = "Request decode failed"

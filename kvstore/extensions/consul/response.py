@@ -20,20 +20,6 @@ from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.http.headers import accepts_gzip
 from kvstore.registry.service import RegistryService
 
-__all__ = (
-    "DENIED",
-    "EMPTY",
-    "ConsulResult",
-    "SharedBody",
-    "bytes_of",
-    "json_body",
-    "json_text",
-    "to_api_error",
-    "offer_result",
-    "respond",
-    "error_response",
-)
-
 DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "
     "X-Consul-Token"

@@ -11,20 +11,6 @@ from kvstore.extensions.consul.nodes import ConsulNode, node_id
 from kvstore.model.instances import Instance
 from kvstore.registry.catalog import CatalogEntry
 
-__all__ = (
-    "agent_service",
-    "check_row",
-    "health_row",
-    "node_checks",
-    "node_row",
-    "node_service",
-    "service_checks",
-    "service_row",
-    "sorted_checks",
-    "worst",
-    "worst_of",
-)
-
 Row = dict[str, Any]
 _PROXY: Final = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 

@@ -22,17 +22,6 @@ from kvstore.model.routability import standby_rule
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.response_cache import CacheSection
 
-__all__ = (
-    "ServiceQuery",
-    "ServiceRenderer",
-    "has_meta",
-    "has_tags",
-    "json_item",
-    "json_list",
-    "near_first",
-    "order_of",
-)
-
 T = TypeVar("T")
 
 _ROW_BUILDERS: Final[Mapping[str, Callable[[CatalogEntry, ConsulNode, str], dict[str, Any]]]] = {

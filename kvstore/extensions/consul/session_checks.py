@@ -30,8 +30,6 @@ from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.users import MEMBER
 
-__all__ = ("SessionChecks", "failed_check")
-
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
 _MISSING: Final = "Missing"

@@ -33,8 +33,6 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 
-__all__ = ("SessionEndpoints", "read_session")
-
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000

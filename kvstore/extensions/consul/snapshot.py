@@ -30,8 +30,6 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError
 
-__all__ = ("SnapshotEndpoints",)
-
 _LOG = logging.getLogger(__name__)
 
 

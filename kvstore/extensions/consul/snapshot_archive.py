@@ -26,18 +26,6 @@ import msgpack
 from kvstore.extensions.consul import limits
 from kvstore.model.names import ValidationError
 
-__all__ = (
-    "KEY",
-    "NODE",
-    "QUERY",
-    "SERVICE",
-    "Record",
-    "encode_record",
-    "read_archive",
-    "read_records",
-    "write_archive",
-)
-
 KEY: Final = b"key"
 QUERY: Final = b"query"
 NODE: Final = b"node"

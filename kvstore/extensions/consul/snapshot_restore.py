@@ -49,7 +49,6 @@ from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchI
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Records", "Restore", "remove_entry", "replace_entry", "stored_value")
 
 Records = dict[tuple[bytes, bytes], Record]
 """Records by kind and name."""

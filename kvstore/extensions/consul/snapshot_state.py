@@ -36,16 +36,6 @@ from kvstore.model.names import (
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.node.node import Node
 
-__all__ = (
-    "PREFIXES",
-    "StateReader",
-    "StoredRecord",
-    "instance_in",
-    "is_consul_registration",
-    "node_in",
-    "validate",
-)
-
 PREFIXES: Final = {
     QUERY: QUERIES,
     NODE: NODES_PREFIX,

@@ -28,17 +28,6 @@ from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import ReadResult
 from kvstore.store.node.users import UserPermissions
 
-__all__ = (
-    "Leases",
-    "Ranges",
-    "read_ranges",
-    "readable",
-    "responses",
-    "submit",
-    "unchanged_since",
-    "write",
-)
-
 # ---- keys ----------------------------------------------------------------------------------------
 
 

@@ -32,8 +32,6 @@ from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
 
-__all__ = ("CatalogOperations", "TxnEndpoint", "read_operations")
-
 _FAILED: Final = "Failed to parse body"
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
 

@@ -41,17 +41,6 @@ from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
 from kvstore.store.node.node import Node as Member
 
-__all__ = (
-    "ANY_CHANGE",
-    "ANY_STATE",
-    "NODES",
-    "SERVICES",
-    "ConsulView",
-    "node_dependency",
-    "service_dependency",
-    "topic_of",
-)
-
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although
 the list has only names and tags. Traefik blocks on it and then reads the instances."""

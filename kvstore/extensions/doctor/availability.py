@@ -8,8 +8,6 @@ from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.latency import latency
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
-__all__ = ("clocks", "links", "quorum", "versions")
-
 _SLOW_LINK_S: Final = 0.05
 _CLOCK_SKEW_S: Final = 1.0
 _ROUND_TRIP: Final = "etcd_network_peer_round_trip_time_seconds"

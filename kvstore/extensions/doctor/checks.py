@@ -9,8 +9,6 @@ from kvstore.extensions.doctor import availability, exposure, storage, usage
 from kvstore.extensions.doctor.findings import Finding, Findings
 from kvstore.extensions.doctor.observations import ClusterObservation
 
-__all__ = ("CHECKS", "Results", "run_checks", "status_of")
-
 CHECKS: Final[Mapping[str, Callable[[ClusterObservation], Findings]]] = {
     "quorum": availability.quorum,
     "versions": availability.versions,

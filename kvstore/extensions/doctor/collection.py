@@ -16,8 +16,6 @@ from kvstore.extensions.doctor.observations import ClusterObservation, MemberObs
 from kvstore.extensions.doctor.probe import BACKUP_LISTING_S, Probe
 from kvstore.pb import rpc_pb2
 
-__all__ = ("collect",)
-
 
 def collect(
     session: Session, sample_s: float, scan_s: float, backup_s: float = 0.0

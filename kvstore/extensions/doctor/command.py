@@ -15,8 +15,6 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import DURATION, ClientCommand
 from kvstore.extensions.doctor.checks import CHECKS, run_checks
 
-__all__ = ("doctor",)
-
 _EXIT_CODES: Final = {"ok": 0, "unknown": 10, "warning": 11, "critical": 12}
 """Distinct from the codes that mean that the command itself failed."""
 

@@ -9,8 +9,6 @@ from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings
 
-__all__ = ("configure", "redacted_flags")
-
 _PUBLIC_TEXT: Final = frozenset(
     {
         *("name", "datacenter", "metrics", "log-level", "feature-gates", "initial-cluster-state"),

@@ -9,8 +9,6 @@ from typing import Final
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
-__all__ = ("certificates", "ports")
-
 _WARNING_DAYS: Final = 30
 _CRITICAL_DAYS: Final = 7
 _API_FLAGS: Final = (

@@ -7,8 +7,6 @@ from typing import Literal, NamedTuple
 
 from kvstore.extensions.doctor.observations import MemberObservation
 
-__all__ = ("Finding", "Findings", "Severity", "not_checked")
-
 Severity = Literal["critical", "warning", "unknown", "info"]
 """`unknown` means that a check, or a part of it, could not be performed."""
 

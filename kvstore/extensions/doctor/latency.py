@@ -6,8 +6,6 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.doctor.observations import MemberObservation
 
-__all__ = ("Latency", "latency")
-
 _RECENT_MIN: Final = 20
 """With fewer observations during the sample, those since the member started are used."""
 

@@ -7,15 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-__all__ = (
-    "BackupCheck",
-    "ClientActivity",
-    "ClusterObservation",
-    "MemberObservation",
-    "MetricSamples",
-    "PrefixSize",
-)
-
 
 class MetricSamples:
     """One scrape of a member's metrics."""

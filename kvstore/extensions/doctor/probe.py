@@ -36,8 +36,6 @@ from kvstore.extensions.doctor.observations import (
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.pb.names import alarm_name
 
-__all__ = ("BACKUP_LISTING_S", "Probe", "Scrape", "scrape")
-
 BACKUP_LISTING_S: Final = 15.0
 """The time for a member to start a process and list its backups."""
 _CLOCK_READINGS: Final = 3

@@ -15,8 +15,6 @@ from kvstore.base.sanitize import escape_unprintable, without_credentials
 from kvstore.extensions.doctor.checks import Results, run_checks, status_of
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
-__all__ = ("as_bundle", "as_json", "as_text", "overall_status")
-
 
 def overall_status(results: Results) -> str:
     """Returns the worst status of any check."""

@@ -19,8 +19,6 @@ from kvstore.pb import diagnostics_pb2 as pb
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
 
-__all__ = ("DiagnosticsService",)
-
 _DURATION_MAX_MS: Final = 60_000
 _LISTED: Final = 10
 

@@ -9,8 +9,6 @@ from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_
 from kvstore.extensions.doctor.latency import latency
 from kvstore.extensions.doctor.observations import ClusterObservation
 
-__all__ = ("backups", "compaction", "disks", "fragmentation", "quota")
-
 _SLOW_FSYNC_S: Final = 0.016
 """The first histogram bound above the recommended 10 ms."""
 _SLOW_FSYNCS_MIN: Final = 3

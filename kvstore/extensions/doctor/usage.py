@@ -8,8 +8,6 @@ from kvstore.cli.go_format import size
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation
 
-__all__ = ("clients", "prefixes")
-
 _LISTED: Final = 5
 
 

@@ -37,8 +37,6 @@ from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 
-__all__ = ("make_app", "ReadEndpoints")
-
 Handler = Callable[..., Awaitable[web.StreamResponse]]
 """Takes the request and the path segments that match `*` in the route."""
 Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]

@@ -14,8 +14,6 @@ from typing import Any, Final, Protocol
 from kvstore.extensions.eureka.xmltext import instance_xml, text_xml
 from kvstore.frontends.http.headers import accepted_types
 
-__all__ = ("JSON", "XML", "OutputFormat", "negotiate_format")
-
 Envelope = tuple[bytes, bytes]
 """A prefix and a suffix."""
 

@@ -19,8 +19,6 @@ from kvstore.extensions.eureka.model import from_eureka, records_in
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 
-__all__ = ("EurekaSource",)
-
 _FORBIDDEN: Final = 403
 """Status with which a server rejects delta requests when deltas are disabled."""
 _Name = tuple[str, str]

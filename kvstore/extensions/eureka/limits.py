@@ -4,21 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "BODY_BYTES_MAX",
-    "CHANGES_MAX",
-    "INLINE_BYTES_MAX",
-    "CACHED_LISTS_MAX",
-    "PAGE_IDS_MAX",
-    "CHUNK_BYTES",
-    "READY_WAIT_S",
-    "THROTTLE_MAX_S",
-    "THROTTLE_FACTOR",
-    "WINDOW_S",
-    "XML_DEPTH_MAX",
-    "XML_ELEMENTS_MAX",
-)
-
 BODY_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a request body: four times the largest instance that the registry accepts."""
 XML_DEPTH_MAX: Final = 8

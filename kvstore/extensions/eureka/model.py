@@ -17,20 +17,6 @@ from kvstore.model.instances import Instance, Status, eureka_status
 from kvstore.model.limits import DURATION_MAX_S, TEXT_CHARS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 
-__all__ = (
-    "AMAZON_CLASS",
-    "STATUSES",
-    "DEFAULT_CLASS",
-    "MalformedRecordError",
-    "MissingFieldError",
-    "app_of",
-    "dirty_ms",
-    "from_eureka",
-    "records_in",
-    "service_of",
-    "to_eureka",
-)
-
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
 """Eureka's instance statuses."""
 AMAZON_CLASS: Final = "com.netflix.appinfo.AmazonInfo"

@@ -23,8 +23,6 @@ from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry.authorization import PRINCIPAL, note_instance, permit_key
 from kvstore.registry.lifecycle import after_override, after_report
 
-__all__ = ("WriteEndpoints",)
-
 
 class WriteEndpoints:
     """Handlers of the write endpoints."""

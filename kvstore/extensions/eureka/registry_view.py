@@ -30,15 +30,6 @@ from kvstore.model.routability import StandbyRule
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.selection import HEALTHY
 
-__all__ = (
-    "EMPTY",
-    "Application",
-    "InstanceChange",
-    "ChangeTracker",
-    "ListedInstance",
-    "RegistrySnapshot",
-)
-
 
 def _status(instance: Instance, rule: StandbyRule | None) -> str:
     """Eureka has no weights, so only a status keeps clients away from an instance on standby."""

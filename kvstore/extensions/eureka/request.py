@@ -25,8 +25,6 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("EurekaRequest", "instance_name", "read_json")
-
 _REPLICATION: Final = "x-netflix-discovery-replication"
 
 

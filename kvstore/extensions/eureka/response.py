@@ -16,16 +16,6 @@ from kvstore.extensions.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.authentication import TOKEN_ERRORS
 
-__all__ = (
-    "NO_CONTENT",
-    "RawBodyError",
-    "empty",
-    "to_api_error",
-    "respond",
-    "error_response",
-    "parse_error",
-)
-
 _AUTH_CHALLENGE: Final = MappingProxyType(
     {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}
 )

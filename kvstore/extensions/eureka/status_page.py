@@ -18,8 +18,6 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import DEFAULT_NAMESPACE
 from kvstore.registry.authorization import may_read
 
-__all__ = ("StatusPage",)
-
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",

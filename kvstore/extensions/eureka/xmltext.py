@@ -15,8 +15,6 @@ from xml.parsers import expat
 from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.model import AMAZON_CLASS, DEFAULT_CLASS, MalformedRecordError
 
-__all__ = ("instance_xml", "read_xml", "text_xml")
-
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")

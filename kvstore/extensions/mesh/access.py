@@ -12,20 +12,6 @@ from kvstore.extensions.mesh.common_types import Labels, StringMatch
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "AuthorizationRule",
-    "Action",
-    "AuthorizationPolicy",
-    "Condition",
-    "JwtRule",
-    "MutualTls",
-    "Operation",
-    "PeerAuthentication",
-    "RequestAuthentication",
-    "Source",
-    "TokenHeader",
-)
-
 
 class MutualTls(StrEnum):
     """The inbound mutual TLS mode of a workload."""

@@ -18,17 +18,6 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.workloads import ServiceView
 from kvstore.model.names import ValidationError
 
-__all__ = (
-    "Manifest",
-    "LoadResult",
-    "ApplyOutcome",
-    "ApplyStep",
-    "ParsedResource",
-    "load",
-    "step_of",
-    "warnings",
-)
-
 
 class Manifest(NamedTuple):
     """A manifest to apply."""

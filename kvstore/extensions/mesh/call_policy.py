@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.traffic import (
     OutlierDetection,
 )
 
-__all__ = ("CallPolicy", "Share", "call_policy")
-
 
 @dataclass(frozen=True, slots=True)
 class Share:

@@ -9,26 +9,6 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.model.limits import SERVICE_NAME_CACHE_SIZE
 
-__all__ = (
-    "CREDENTIALS_LABEL",
-    "ALL_NAMESPACES",
-    "ONE_MILLION",
-    "GATEWAY_LABELS",
-    "GATEWAY_NAME",
-    "Labels",
-    "Match",
-    "Protocol",
-    "ServicePort",
-    "TLS_MODE",
-    "StringMatch",
-    "APP_PORTS_KEY",
-    "matches_labels",
-    "matchable_labels",
-    "is_visible",
-    "protocol_of",
-    "application_ports",
-)
-
 Labels: TypeAlias = Mapping[str, str]
 """The labels of an instance or proxy, or a label selector."""
 

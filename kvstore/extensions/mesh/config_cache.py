@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, document_of_key
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
 
-__all__ = ("ConfigCache", "ConfigSnapshot", "StoredResource")
-
 
 class StoredResource(Protocol):
     """A stored resource."""

@@ -15,8 +15,6 @@ from kvstore.extensions.mesh.model import AnyDocument, Document
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-__all__ = ("CredentialReference", "backend_references", "listener_references", "server_field")
-
 _WITHOUT_CREDENTIALS: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
 
 

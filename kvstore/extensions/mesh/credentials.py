@@ -13,8 +13,6 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-__all__ = ("Credential", "CredentialUse", "is_directory_name")
-
 _DIRECTORY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _NAMESPACED: Final = "namespaced"
 """The first part of an SDS name. Older members start every name with another word, so a crafted

@@ -9,8 +9,6 @@ from typing import Any, NamedTuple
 
 from kvstore.extensions.mesh.model import AnyDocument
 
-__all__ = ("FieldChange", "changes", "diff")
-
 
 class FieldChange(NamedTuple):
     """A changed field."""

@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.schema.annotations import ANNOTATIONS, PREFIX
 from kvstore.extensions.mesh.schema.fields import Field, FieldType, ListOf, MapOf, Message, Scalar
 from kvstore.extensions.mesh.schema.unsupported import KINDS
 
-__all__ = ("limitations", "main", "markdown", "messages", "table_row", "tables")
-
 _INTRODUCTION = """\
 # Istio resource reference
 

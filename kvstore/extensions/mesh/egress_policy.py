@@ -7,8 +7,6 @@ from enum import StrEnum
 
 from kvstore.extensions.mesh.common_types import Labels
 
-__all__ = ("OutboundMode", "EgressPolicy")
-
 
 class OutboundMode(StrEnum):
     """The outbound traffic policy mode."""

@@ -13,16 +13,6 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Protocol, ServicePort
 
-__all__ = (
-    "SERVICE_NAME_LABEL",
-    "EndpointSlice",
-    "SliceEndpoint",
-    "SlicePort",
-    "SliceTarget",
-    "targets_of",
-    "usable",
-)
-
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 
 

@@ -12,18 +12,6 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.common_types import Labels, Protocol
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 
-__all__ = (
-    "NO_ANNOTATIONS",
-    "CertificateFiles",
-    "GatewayAnnotations",
-    "Gateway",
-    "GatewayHost",
-    "Rate",
-    "Server",
-    "ServerTls",
-    "ServerTlsMode",
-)
-
 
 class GatewayHost(NamedTuple):
     """A host pattern, and the namespace whose VirtualServices may bind to it."""

@@ -18,19 +18,6 @@ from kvstore.extensions.mesh.gateway_selection import serves
 from kvstore.extensions.mesh.names import DocumentName
 from kvstore.extensions.mesh.workloads import ServiceView
 
-__all__ = (
-    "REPORT_KEY",
-    "GatewayReport",
-    "RunningGateway",
-    "ca_error",
-    "certificate_error",
-    "credential_error",
-    "not_found",
-    "port_key",
-    "running_gateways",
-    "serving",
-)
-
 REPORT_KEY: Final = "kvstore/gateway-report"
 """The metadata key of the report."""
 _SERVICE: Final = "gateway"

@@ -16,8 +16,6 @@ from kvstore.extensions.mesh.gateway import Gateway
 from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.names import DocumentName
 
-__all__ = ("DEDICATED_LABEL", "serves", "serves_listeners", "why_unselected", "why_unserved")
-
 DEDICATED_LABEL: Final = "kvstore/gateway"
 """The label of a dedicated process. Its value is the `namespace/name` of the Gateway."""
 

@@ -20,15 +20,6 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-__all__ = (
-    "ISSUERS",
-    "KEYS_LOADED",
-    "KeyRequest",
-    "configuration_url",
-    "parse_key_status",
-    "format_key_status",
-)
-
 ISSUERS: Final = "issuers"
 """The static cluster through which Envoy reaches its agent."""
 KEYS_LOADED: Final = "its keys are known"

@@ -12,8 +12,6 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-__all__ = ("NO_KEYS", "encode_key_set", "is_usable_key")
-
 _PLACEHOLDER: Final = {"kty": "OKP", "crv": "Ed25519", "kid": "no-key", "x": "Ag" + "A" * 41}
 """Encodes y = 2, for which the curve has no point."""
 _MEMBERS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y", "k")

@@ -8,8 +8,6 @@ from typing import Final
 from kvstore.extensions.mesh.model import Kind
 from kvstore.model.names import ValidationError
 
-__all__ = ("SHORT_NAMES", "kind_of")
-
 SHORT_NAMES: Final = {
     "vs": Kind.VIRTUAL_SERVICE,
     "dr": Kind.DESTINATION_RULE,

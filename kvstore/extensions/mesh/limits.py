@@ -4,35 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "BODY_BYTES_MAX",
-    "BODY_BYTES_WARN",
-    "DOCUMENTS_MAX",
-    "DOCUMENT_BYTES_MAX",
-    "DOCUMENT_NAME_CHARS_MAX",
-    "DOCUMENT_VALUES_MAX",
-    "ENDPOINTS_MAX",
-    "ENTRY_HOSTS_MAX",
-    "FILE_BYTES_MAX",
-    "HOST_CACHE_SIZE",
-    "HOST_CHARS_MAX",
-    "REPORT_HOST_CHARS_MAX",
-    "REPORT_PATH_CHARS_MAX",
-    "STREAM_REPORT_INTERVAL_S",
-    "NUMBER_MAX",
-    "PATH_PREFIXES_CHARS_MAX",
-    "REGEX_CACHE_SIZE",
-    "PROBLEMS_MAX",
-    "REGEX_CHARS_MAX",
-    "REGEX_STEPS_MAX",
-    "RULES_MAX",
-    "MAINTENANCE_MESSAGE_CHARS_MAX",
-    "SERVICE_ACCOUNTS_MAX",
-    "TABLE_SIZE_END",
-    "STATS_INTERVAL_S",
-    "RATE_LIMIT_ADDRESSES_MAX",
-)
-
 FILE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of a manifest."""
 DOCUMENT_BYTES_MAX: Final = 512 * 1024

@@ -66,17 +66,6 @@ from kvstore.extensions.mesh.schema.traffic import DESTINATION_RULE
 from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
-__all__ = (
-    "SCHEMA",
-    "Problem",
-    "ParseResult",
-    "decode",
-    "encode",
-    "read",
-    "duplicate_warning",
-    "reread",
-)
-
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.VIRTUAL_SERVICE: VIRTUAL_SERVICE,
     Kind.DESTINATION_RULE: DESTINATION_RULE,

@@ -18,8 +18,6 @@ from kvstore.extensions.mesh.routing import (
 )
 from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
 
-__all__ = ("traffic_policy_of", "merge_rules", "with_delegates")
-
 # ---- delegation ---------------------------------------------------------------------------------
 
 

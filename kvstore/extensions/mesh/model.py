@@ -60,19 +60,6 @@ from kvstore.extensions.mesh.routing import VirtualService
 from kvstore.extensions.mesh.settings import MeshSettings
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-__all__ = (
-    "LATER_KINDS",
-    "AnyDocument",
-    "Document",
-    "Kind",
-    "Remark",
-    "Spec",
-    "SpecT",
-    "by_age",
-    "of_kind",
-    "qualified_name",
-)
-
 
 class Kind(StrEnum):
     """The resource kinds, by the value of their `kind` field."""

@@ -22,14 +22,6 @@ from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, Authoriz
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.limits import PATH_PREFIXES_CHARS_MAX
 
-__all__ = (
-    "UNNORMALIZED",
-    "PathNormalization",
-    "ambiguous_paths",
-    "ambiguous_requests",
-    "path_scopes",
-)
-
 _ESCAPED_SLASH: Final = "%2f|%5c"
 _EVASIVE: Final = (
     rf"(/|{_ESCAPED_SLASH})\.\.?(/|{_ESCAPED_SLASH}|;|$)"

@@ -46,17 +46,6 @@ from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Retries, VirtualSer
 from kvstore.extensions.mesh.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-__all__ = (
-    "Caller",
-    "Choice",
-    "Hidden",
-    "HostIndex",
-    "Policies",
-    "SelectorIndex",
-    "with_domains",
-    "with_retries",
-)
-
 SelectorT = TypeVar(
     "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, EgressPolicy
 )

@@ -52,27 +52,6 @@ from kvstore.extensions.mesh.routing import (
 from kvstore.extensions.mesh.settings import MeshSettings
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-__all__ = (
-    "JwtRules",
-    "Routes",
-    "any_applies",
-    "authorization_policies_of",
-    "bound_to",
-    "destination_rule_of",
-    "hosts_of",
-    "jwt_rules_of",
-    "mode_of",
-    "mutual_tls_of",
-    "egress_policy_of",
-    "peer_authentication_of",
-    "request_authentications_of",
-    "routes_for",
-    "selected",
-    "service_entry_of",
-    "virtual_service_of",
-    "workload_entries_of",
-)
-
 MatchT = TypeVar("MatchT", HttpMatch, StreamMatch)
 SelectingT = TypeVar("SelectingT", PeerAuthentication, EgressPolicy)
 

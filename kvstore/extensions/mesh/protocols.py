@@ -11,14 +11,6 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 
-__all__ = (
-    "WellKnown",
-    "declares_protocol",
-    "sends_greeting",
-    "well_known_name",
-    "well_known_port",
-)
-
 
 class WellKnown(NamedTuple):
     """A protocol other than HTTP."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-__all__ = ("GatewayAck", "GatewayAcks", "Proxy", "RejectedResource", "ResourceStatus")
-
 
 class ResourceStatus(NamedTuple):
     """The state of one resource at a proxy."""

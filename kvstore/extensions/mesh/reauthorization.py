@@ -24,15 +24,6 @@ from kvstore.extensions.mesh.limits import (
     REPORT_PATH_CHARS_MAX,
 )
 
-__all__ = (
-    "LOCATION_FIELD",
-    "ActiveRules",
-    "OpenStream",
-    "Rules",
-    "is_denied",
-    "parse_stream_report",
-)
-
 Rules: TypeAlias = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""
 MatchResult: TypeAlias = bool | None

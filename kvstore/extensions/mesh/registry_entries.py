@@ -14,16 +14,6 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, TLS_MODE, Labels, ServicePort
 from kvstore.extensions.mesh.names import Host
 
-__all__ = (
-    "NO_LOCALITY",
-    "Endpoint",
-    "KubernetesService",
-    "Locality",
-    "Resolution",
-    "ServiceEntry",
-    "lookup_of",
-)
-
 
 class Resolution(StrEnum):
     """The method by which a host's addresses are resolved."""

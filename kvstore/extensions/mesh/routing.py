@@ -17,32 +17,6 @@ from kvstore.extensions.mesh.common_types import (
 from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations
 from kvstore.extensions.mesh.names import MESH, DocumentName, Host
 
-__all__ = (
-    "DEFAULT_RETRIES",
-    "DEFAULT_RETRY_ON",
-    "Abort",
-    "CorsPolicy",
-    "Delay",
-    "Destination",
-    "DirectResponse",
-    "Fault",
-    "HeaderChanges",
-    "Headers",
-    "HttpMatch",
-    "HttpRoute",
-    "Mirror",
-    "Redirect",
-    "RedirectPort",
-    "RegexRewrite",
-    "Retries",
-    "Rewrite",
-    "StreamMatch",
-    "StreamRoute",
-    "Target",
-    "VirtualService",
-    "weighted_targets",
-)
-
 
 class Destination(NamedTuple):
     """An upstream host, optionally narrowed to a subset."""

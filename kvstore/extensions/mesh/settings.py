@@ -16,16 +16,6 @@ from kvstore.extensions.mesh.names import ROOT_NAMESPACE, DocumentName, Host
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 from kvstore.extensions.mesh.routing import Retries
 
-__all__ = (
-    "NO_SETTINGS",
-    "SETTINGS_NAME",
-    "Authorizer",
-    "HttpAuthorizer",
-    "MeshSettings",
-    "Provider",
-    "RequestBody",
-)
-
 SETTINGS_NAME: Final = DocumentName(ROOT_NAMESPACE, "istio")
 """The name under which the resource is stored, regardless of the name in the manifest."""
 

@@ -16,8 +16,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import mutual_tls_of
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, Locality
 
-__all__ = ("as_endpoints", "slice_labels")
-
 
 def slice_labels(service: Document[KubernetesService]) -> Labels:
     """Returns the labels of all endpoints in a Service's slices."""

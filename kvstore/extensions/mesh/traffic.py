@@ -11,30 +11,6 @@ from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, Labels
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.names import Host
 
-__all__ = (
-    "Balance",
-    "ClientTls",
-    "ClientTlsMode",
-    "ConnectionPool",
-    "ConsistentHash",
-    "DestinationRule",
-    "Distribution",
-    "Failover",
-    "HashCookie",
-    "Http2KeepAlive",
-    "HttpPool",
-    "KeepAlive",
-    "LoadBalancer",
-    "LocalityBalance",
-    "OutlierDetection",
-    "RetryBudget",
-    "Subset",
-    "TcpPool",
-    "TrafficPolicy",
-    "Upgrade",
-    "Warmup",
-)
-
 
 class KeepAlive(NamedTuple):
     """TCP keepalive settings. 0 uses the operating system's default."""

@@ -16,25 +16,6 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 
-__all__ = (
-    "Callee",
-    "RequestStats",
-    "REPORTS_PREFIX",
-    "WATCHERS_PREFIX",
-    "TrafficReport",
-    "TrafficReports",
-    "STATS",
-    "TrafficEdge",
-    "failed_share",
-    "increase",
-    "read_report",
-    "read_stats",
-    "report_key",
-    "edge_json",
-    "short_host",
-    "write_report",
-)
-
 REPORTS_PREFIX: Final = b"/kvstore/figures/calls/"
 """The key prefix of the agents' reports."""
 WATCHERS_PREFIX: Final = b"/kvstore/figures/onlookers/"

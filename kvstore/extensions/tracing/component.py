@@ -26,8 +26,6 @@ from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.server.component import ComponentContext
 from kvstore.store.node.stages import StageRecorder, TraceScope
 
-__all__ = ("tracing", "trace_methods")
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -12,8 +12,6 @@ from kvstore.extensions.tracing.settings import MILLION, TracingConfig
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
 
-__all__ = ("configure_tracing",)
-
 _ENABLE: Final = "enable-distributed-tracing"
 _PREFIX: Final = "distributed-tracing-"
 _ADDRESS: Final = re.compile(r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})", re.ASCII)

@@ -26,8 +26,6 @@ from kvstore.extensions.tracing.requests import RequestTrace
 from kvstore.extensions.tracing.settings import TracingConfig
 from kvstore.store.node.stages import Stage
 
-__all__ = ("Exporter", "EXPORT_METHOD", "encode_request", "encode_span")
-
 _LOG = logging.getLogger(__name__)
 _SCOPE_NAME: Final = "kvstore"
 MAX_QUEUED: Final = 2048

@@ -14,8 +14,6 @@ from kvstore.extensions.tracing.requests import RequestTrace, Sampler
 from kvstore.frontends.http.fast_path import TracingMiddleware, exchange_of
 from kvstore.store.node.stages import TraceScope
 
-__all__ = ("tracing_middleware",)
-
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
 _ROUTE: Final = re.compile(
     r"/v3(?:beta)?(?:/[a-z]{1,16}){1,4}$|/(?:v1|eureka(?:/v2)?|api(?:/v1)?)/[a-z-]{1,24}(?=/|$)"

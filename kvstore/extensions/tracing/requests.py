@@ -14,8 +14,6 @@ from typing import Final, Protocol
 from kvstore.extensions.tracing.settings import MILLION
 from kvstore.store.node.stages import Stage
 
-__all__ = ("RequestTrace", "Sampler", "Sink", "sampled_flag")
-
 MAX_STAGES: Final = 128
 """The maximum number of stage spans per request. A blocking request can read many times."""
 _MAX_HEADER_CHARS: Final = 512

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ("MILLION", "TracingConfig")
-
 MILLION: Final = 1_000_000
 
 

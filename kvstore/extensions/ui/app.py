@@ -36,8 +36,6 @@ from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.instances import ValidationError
 
-__all__ = ("WebUi", "LoginHandlers")
-
 _LOG = logging.getLogger(__name__)
 Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
 _SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."

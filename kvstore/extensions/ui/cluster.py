@@ -24,8 +24,6 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
 
-__all__ = ("ClusterHandlers", "MemberStats", "backup_status")
-
 
 class ClusterHandlers:
     """Serves this member's view of the cluster."""

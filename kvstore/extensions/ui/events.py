@@ -43,8 +43,6 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("EventHandlers", "KeyUpdate", "watch_keys", "reset_event")
-
 _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {
     "Content-Type": "text/event-stream; charset=utf-8",

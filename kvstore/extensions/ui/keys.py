@@ -29,8 +29,6 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("KeyHandlers", "key_json", "prefix_end", "key_value_json")
-
 _KV: Final = "/etcdserverpb.KV/"
 
 

@@ -4,45 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "BODY_BYTES_MAX",
-    "CLUSTER_S",
-    "KEEPALIVE_S",
-    "EVENTS_DELAY_MAX_S",
-    "EVENTS_DELAY_S",
-    "EVENTS_DELAY_FACTOR",
-    "EVENT_VALUE_BYTES_MAX",
-    "STATS_TIMEOUT_S",
-    "STATS_IDLE_S",
-    "FILTER_WORDS_MAX",
-    "REMOVED_MAX",
-    "HISTORY_MAX",
-    "HISTORY_DEFAULT",
-    "INSTANCES_MAX",
-    "INSTANCES_DEFAULT",
-    "KEYS_MAX",
-    "KEYS_DEFAULT",
-    "KEY_EVENT_CACHE_SIZE",
-    "LISTENERS_MAX",
-    "LISTENER_KEYS_MAX",
-    "LISTENER_EVENTS_MAX",
-    "VIEWER_LEASE_S",
-    "VIEWER_WRITE_TIMEOUT_S",
-    "PARAMS_MAX",
-    "REVISION_POLL_S",
-    "READY_WAIT_S",
-    "SAMPLES",
-    "SAMPLE_S",
-    "SERVICES_MAX",
-    "SERVICES_DEFAULT",
-    "SUMMARY_CACHE_SIZE",
-    "TRAFFIC_S",
-    "WRITE_TIMEOUT_S",
-    "CACHE_IDLE_S",
-    "VERSIONS_BYTES_MAX",
-    "VERSIONS_MAX",
-)
-
 BODY_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a JSON request body: four times the largest instance that the registry
 accepts."""

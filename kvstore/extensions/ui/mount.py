@@ -14,8 +14,6 @@ from kvstore.frontends.http.context import ServerContext
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi
 
-__all__ = ("WebUiMount",)
-
 
 class WebUiMount:
     """The lazily loaded entry point of the web UI."""

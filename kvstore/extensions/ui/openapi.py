@@ -13,8 +13,6 @@ from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.routes import BASE, ROUTES, ApiRoute, Param
 from kvstore.extensions.ui.schemas import NAMES, SCHEMAS
 
-__all__ = ("OpenApiHandlers", "describe")
-
 _JSON: Final = "application/json"
 _PROBLEM: Final = {
     "description": "An error, with a machine-readable code, a message and a suggested remedy",

@@ -15,8 +15,6 @@ from kvstore.pb.names import alarm_name
 from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.node.node import Node
 
-__all__ = ("OverviewHandlers", "alarms", "cluster_status")
-
 _CLEARED_BY: Final = {
     "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",
     "CORRUPT": "kvstore endpoint hashkv --cluster; kvstore alarm disarm",

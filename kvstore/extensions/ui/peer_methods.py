@@ -4,7 +4,5 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("STATS_METHOD",)
-
 STATS_METHOD: Final = "page_figures"
 """The peer RPC that returns a member's statistics."""

@@ -19,8 +19,6 @@ from kvstore.model.names import InstanceName, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.authorization import permit_key
 
-__all__ = ("RegistrationHandlers", "read_instance")
-
 _HEARTBEAT: Final = "/kvstore.registry.v1.Registry/Heartbeat"
 _OUTPUT_ONLY: Final = frozenset(
     (

@@ -11,8 +11,6 @@ from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
 from kvstore.registry.explanations import Explanation
 from kvstore.registry.history import HistoryEvent
 
-__all__ = ("entry", "explanation", "self_preservation", "instance", "timestamp", "history_event")
-
 
 def timestamp(unix_ms: int) -> str:
     """Formats a timestamp as RFC 3339. Returns "" for 0, which means unknown."""

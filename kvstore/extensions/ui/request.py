@@ -22,8 +22,6 @@ from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
 from kvstore.model.names import InstanceName, ServiceName, check_instance_id, check_label
 from kvstore.registry.authorization import may_read
 
-__all__ = ("ApiRequest", "HandlerGroup", "permit", "read_query", "reject")
-
 Value = str | int | bool | bytes
 T = TypeVar("T")
 

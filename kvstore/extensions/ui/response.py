@@ -23,18 +23,6 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.authentication import TOKEN_ERRORS
 from kvstore.frontends.http.time_slicing import time_sliced
 
-__all__ = (
-    "HEADERS",
-    "TEXT_HEADERS",
-    "UiApiError",
-    "json_bytes",
-    "json_list",
-    "json_text",
-    "to_api_error",
-    "respond",
-    "respond_json",
-)
-
 T = TypeVar("T")
 
 HEADERS: Final = MappingProxyType(

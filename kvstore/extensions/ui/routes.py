@@ -8,8 +8,6 @@ from kvstore.extensions.mesh.quotas.limits import USAGE_DAYS
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.schemas import Schema
 
-__all__ = ("BASE", "ROUTES", "Param", "ApiRoute")
-
 BASE: Final = "/api/v1"
 
 

@@ -10,43 +10,6 @@ from kvstore.extensions.mesh.quotas.limits import CLIENT_CHARS_MAX
 from kvstore.model import limits
 from kvstore.model.fields import FIELDS, Kind, Status
 
-__all__ = (
-    "ANY",
-    "CURSOR",
-    "IF_MATCH",
-    "LABEL",
-    "LEASE",
-    "MAYBE_LABEL",
-    "MOMENT",
-    "CALLS",
-    "CLUSTER",
-    "DELETED",
-    "DEREGISTERED",
-    "EMPTY",
-    "EVENTS",
-    "FOUND",
-    "HEARTBEAT",
-    "HISTORY",
-    "INSTANCE",
-    "KEY",
-    "KEYS",
-    "LOGIN",
-    "LOGGED_IN",
-    "NAMES",
-    "OVERVIEW",
-    "POLICIES",
-    "PROXIES",
-    "REGISTERED",
-    "REGISTRATION",
-    "SCHEMAS",
-    "SERVICE",
-    "SERVICES",
-    "STATUS",
-    "STATUS_SET",
-    "WRITTEN",
-    "Schema",
-)
-
 Schema = Mapping[str, Any]
 
 _STRING: Final[Schema] = {"type": "string"}

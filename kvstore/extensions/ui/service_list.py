@@ -30,8 +30,6 @@ from kvstore.registry.catalog import (
     Subscription,
 )
 
-__all__ = ("ServiceList", "InstanceSummary", "ServiceRow", "RowChanges", "summarize")
-
 FAILING, IMPAIRED, HEALTHY = range(3)
 """Health levels: no instance is routable, some instances have problems, or there are no
 problems."""

@@ -24,8 +24,6 @@ from kvstore.registry.explanations import ExplainContext, explain
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 
-__all__ = ("HistoryHandlers", "ServiceHandlers", "host_port")
-
 
 class ServiceHandlers(HandlerGroup):
     """Serves the current state of services."""

@@ -17,8 +17,6 @@ from aiohttp import web
 
 from kvstore.frontends.http.headers import accepts_gzip
 
-__all__ = ("StaticFiles",)
-
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(
     {

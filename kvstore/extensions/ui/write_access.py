@@ -19,8 +19,6 @@ from kvstore.extensions.ui.response import UiApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import LOCAL_NAME, OriginPolicy, address_of, name_of
 
-__all__ = ("WriteAccess",)
-
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the
 client's."""

@@ -33,8 +33,6 @@ from kvstore.security.tokens import digest_of
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, Principal
 
-__all__ = ("AccessPolicy", "ConnectionAccess", "Logins")
-
 _LOG = logging.getLogger(__name__)
 _WARNING_INTERVAL_S: Final = 10.0
 

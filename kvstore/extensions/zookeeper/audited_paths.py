@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-__all__ = ("acl_entries", "without_secrets")
-
 
 def without_secrets(path: str) -> str:
     """Dubbo names nodes with percent-encoded URLs. Omits their credentials and parameters."""

@@ -19,8 +19,6 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
 )
 
-__all__ = ("API", "record")
-
 API: Final = "zookeeper"
 _MODES: Final = {each.value: each.name.lower() for each in CreateMode}
 _RESULTS: Final[dict[int, str]] = {

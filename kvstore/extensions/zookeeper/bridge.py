@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine.znodes import NodeEvent
 
-__all__ = ("Bridge",)
 
 _LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5

@@ -15,8 +15,6 @@ from kvstore.store.statemachine import AuthMethod, Principal, UserPermissions
 if TYPE_CHECKING:
     from kvstore.store.statemachine import AuthState
 
-__all__ = ("BridgeAccess",)
-
 
 class BridgeAccess:
     """The users that can read or write any key of the tree. Administrators are omitted."""

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine import Job
 
-__all__ = ("BATCH_BYTES", "BridgeContext", "is_imported", "is_published", "take")
 
 T = TypeVar("T")
 

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from kvstore.registry.catalog import CatalogEntry
     from kvstore.store.statemachine.znodes import Operation
 
-__all__ = ("Ownership",)
 
 _DIRECTORY_MODES: Final = (CreateMode.PERSISTENT, CreateMode.CONTAINER)
 

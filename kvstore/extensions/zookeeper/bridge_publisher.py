@@ -41,7 +41,6 @@ from kvstore.store.statemachine.znodes import (
 if TYPE_CHECKING:
     from kvstore.registry.catalog import CatalogEntry, Delta
 
-__all__ = ("Publisher",)
 
 _LOG = logging.getLogger(__name__)
 _CONFLICTS = (Code.NO_NODE, Code.NODE_EXISTS, Code.BAD_VERSION)

@@ -32,7 +32,6 @@ from kvstore.store.statemachine.znodes import EventType, NodeEvent, Znode
 if TYPE_CHECKING:
     from kvstore.registry.catalog import CatalogEntry, Delta
 
-__all__ = ("Registrar",)
 
 _LOG = logging.getLogger(__name__)
 _FIELD: Final = "zookeeper_tree"

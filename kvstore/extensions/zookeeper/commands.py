@@ -16,8 +16,6 @@ from kvstore.store.node.node import Node
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.znodes import TreeView
 
-__all__ = ("FourLetterCommands",)
-
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""
 _NOT_SERVING: Final = "This ZooKeeper instance is not currently serving requests\n"

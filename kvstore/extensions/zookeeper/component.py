@@ -18,8 +18,6 @@ from kvstore.server.binding import tls_wrapper
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
 
-__all__ = ("configure_zookeeper",)
-
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")
 _TIMEOUT_MAX_S: Final = 24 * 3600

@@ -20,8 +20,6 @@ from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.security.settings import certificate_user
 from kvstore.store.node.users import Principal
 
-__all__ = ("FRAME_BYTES_MAX", "Connection", "Listener")
-
 _LOG = logging.getLogger(__name__)
 FRAME_BYTES_MAX: Final = 0xFFFFF
 """ZooKeeper's default for `jute.maxbuffer`."""

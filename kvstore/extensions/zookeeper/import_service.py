@@ -9,8 +9,6 @@ from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import zookeeper_pb2 as pb
 
-__all__ = ("ZooKeeperService",)
-
 
 class ZooKeeperService(GrpcService):
     """Implements kvstore.zookeeper.v1.ZooKeeper."""

@@ -27,8 +27,6 @@ from kvstore.store.statemachine.znodes import (
 from kvstore.store.statemachine.znodes.acls import resolved
 from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
 
-__all__ = ("import_nodes",)
-
 _NODES_MAX: Final = 128
 _DATA_BYTES_MAX: Final = 0xFFFFF
 """ZooKeeper's default `jute.maxbuffer`. Clients could not read a larger node."""

@@ -47,25 +47,6 @@ from kvstore.store.statemachine.znodes.types import (
     Stat,
 )
 
-__all__ = (
-    "JuteError",
-    "acl_body",
-    "children_body",
-    "connect_response",
-    "data_body",
-    "decode_connect",
-    "decode_request",
-    "event",
-    "identities_body",
-    "int_body",
-    "multi_body",
-    "multi_read_body",
-    "response",
-    "stat_body",
-    "string_body",
-    "write_body",
-)
-
 _INT: Final = struct.Struct(">i")
 _LONG: Final = struct.Struct(">q")
 _REQUEST_HEADER: Final = struct.Struct(">ii")

@@ -30,8 +30,6 @@ from kvstore.store.statemachine.znodes.records import (
     read_node,
 )
 
-__all__ = ("Sequences", "Znodes", "is_tree_value")
-
 _Get = Callable[[bytes], KeyValue | None]
 
 

@@ -19,8 +19,6 @@ from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.store.node.node import Node
 
-__all__ = ("ZooKeeperListener",)
-
 _LOG = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0
 _WARNING_INTERVAL_S: Final = 10.0

@@ -10,30 +10,6 @@ from typing import NamedTuple
 
 from kvstore.store.statemachine.znodes.types import Operation
 
-__all__ = (
-    "AddAuth",
-    "AddWatch",
-    "CheckWatches",
-    "CloseSession",
-    "ConnectRequest",
-    "Exists",
-    "GetAcl",
-    "GetAllChildrenNumber",
-    "GetChildren",
-    "GetData",
-    "GetEphemerals",
-    "Multi",
-    "MultiRead",
-    "OpCode",
-    "Ping",
-    "Request",
-    "SetWatches",
-    "Sync",
-    "Unsupported",
-    "WhoAmI",
-    "Write",
-)
-
 
 class OpCode(IntEnum):
     """The request types of ZooKeeper 3.9."""

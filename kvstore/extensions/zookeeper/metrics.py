@@ -9,8 +9,6 @@ from prometheus_client.registry import Collector
 
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 
-__all__ = ("ZooKeeperMetrics",)
-
 _DROP_REASONS = ("malformed", "too_large", "timeout", "overload", "denied", "error")
 
 

@@ -24,18 +24,6 @@ from kvstore.model.instances import Instance, Status, check, encode
 from kvstore.model.limits import TEXT_CHARS_MAX, VALUE_BYTES_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ValidationError
 
-__all__ = (
-    "DUBBO_PATH",
-    "SERVICES_PATH",
-    "curator_names",
-    "from_curator",
-    "from_dubbo",
-    "from_node",
-    "is_dubbo_application",
-    "is_instance_path",
-    "to_curator",
-)
-
 SERVICES_PATH: Final = "/services"
 DUBBO_PATH: Final = "/dubbo"
 """The libraries' default base paths."""

@@ -16,8 +16,6 @@ from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.znodes import Code
 
-__all__ = ("Client", "Pipeline")
-
 _LOG = logging.getLogger(__name__)
 
 MAX_QUEUED_REQUESTS: Final = 2048

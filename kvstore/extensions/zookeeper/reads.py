@@ -19,8 +19,6 @@ from kvstore.store.statemachine.znodes import (
     permits,
 )
 
-__all__ = ("READS", "SCANS", "LongReadError", "Reader", "list_children", "split_watches")
-
 MAX_MULTI_READ_BYTES: Final = 16 * 1024 * 1024
 _SLICE_PATHS: Final = 64
 _SLICE_NAMES: Final = 4096

@@ -18,8 +18,6 @@ from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import Reap, TreeView
 
-__all__ = ("Reaper",)
-
 _LOG = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 10.0

@@ -24,8 +24,6 @@ from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
 
-__all__ = ("ZooKeeperServer",)
-
 _TICK_S: Final = 0.2
 _LEADERLESS_ELECTIONS: Final = 3
 """The number of election timeouts without a leader after which a member stops serving."""

@@ -72,9 +72,6 @@ from kvstore.store.statemachine.znodes import (
     writes_payload,
 )
 
-__all__ = ("MAX_CREDENTIAL_BYTES", "MAX_IDENTITIES", "Session", "SessionHost", "WritePolicy")
-
-
 MAX_STEP_REQUESTS: Final = 256
 MAX_STEP_BYTES: Final = 128 * 1024
 """The limit for the writes that share an entry. A larger write has an entry of its own."""

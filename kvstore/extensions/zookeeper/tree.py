@@ -33,8 +33,6 @@ from kvstore.store.statemachine.znodes import (
     write_payload,
 )
 
-__all__ = ("Subscriber", "Tree")
-
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
 

@@ -7,8 +7,6 @@ from typing import Final, Generic, TypeVar
 
 from kvstore.store.statemachine.znodes import EventType
 
-__all__ = ("CHILDREN", "DATA", "KINDS", "PERSISTENT", "RECURSIVE", "WatchTable")
-
 W = TypeVar("W", bound=Hashable)
 
 # The modes of a watcher on a path are a set of these bits.

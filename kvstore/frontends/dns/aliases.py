@@ -16,8 +16,6 @@ from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency
 from kvstore.frontends.dns.limits import ALIAS_DEPTH_MAX, ALIAS_LOOKUPS_MAX, ALIAS_RECORDS_MAX
 from kvstore.frontends.dns.records import Record
 
-__all__ = ("follow_aliases",)
-
 Lookup = Callable[[bytes, int], DnsAnswer | None]
 """Answers a lowercase name and a type without following aliases. Returns None for a name outside
 this server's zones."""

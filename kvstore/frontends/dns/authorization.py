@@ -23,8 +23,6 @@ from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog, CatalogEntry, Service
 from kvstore.store.node.users import AuthMethod, AuthState, Principal, UserPermissions
 
-__all__ = ("AuthorizedCatalog", "UserSource")
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -10,8 +10,6 @@ from kvstore.frontends.dns.dependencies import Dependency, named_nodes
 from kvstore.frontends.dns.limits import CACHE_BYTES_MAX, CACHE_NAMES_MAX
 from kvstore.frontends.dns.wire import EncodedAnswer
 
-__all__ = ("ResponseCache", "CacheEntry", "Revision")
-
 OVERHEAD_BYTES = 1_000
 """Approximate memory overhead of a cache entry."""
 NODE_BYTES = 20

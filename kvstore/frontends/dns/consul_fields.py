@@ -13,15 +13,6 @@ from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire, packed_addres
 from kvstore.model.instances import Instance, Status, consul_status
 from kvstore.model.limits import WEIGHT_MAX
 
-__all__ = (
-    "inherits_address",
-    "node_address",
-    "instance_address",
-    "node_name",
-    "node_target",
-    "srv_weight",
-)
-
 _ADDRESS_TAGS: Final[Mapping[int, str]] = {RdataType.A: "lan_ipv4", RdataType.AAAA: "lan_ipv6"}
 
 

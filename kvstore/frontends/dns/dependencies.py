@@ -9,14 +9,6 @@ if TYPE_CHECKING:
     from kvstore.model.names import ServiceName
     from kvstore.registry.catalog import Catalog
 
-__all__ = (
-    "CombinedDependency",
-    "Dependency",
-    "NamedNodesDependency",
-    "NodesDependency",
-    "PreparedQueryDependency",
-    "named_nodes",
-)
 
 Dependency: TypeAlias = "ServiceName | RemoteDependency | CombinedDependency | None"
 """None means the whole store."""

@@ -4,52 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "REMOTE_UNWATCHED_MAX",
-    "REMOTE_UNWATCHED_S",
-    "REMOTE_BYTES_MAX",
-    "REMOTE_LOOKUP_COST_S",
-    "REMOTE_FIRST_WAIT_S",
-    "REMOTE_WATCHED_INSTANCES_MAX",
-    "REMOTE_WATCHED_MAX",
-    "REMOTE_INSTANCES_MAX",
-    "REMOTE_MAX_STALE_S",
-    "REMOTE_TIMEOUT_S",
-    "REMOTE_POLL_DELAY_S",
-    "REMOTE_IDLE_S",
-    "REMOTE_RETRY_S",
-    "REMOTE_STALE_TTL_S",
-    "REMOTE_WAITING_MAX",
-    "REMOTE_BLOCKING_WAIT_S",
-    "ALIAS_DEPTH_MAX",
-    "ALIAS_LOOKUPS_MAX",
-    "ALIAS_RECORDS_MAX",
-    "ANSWER_INSTANCES_MAX",
-    "BUDGET_BURST_S",
-    "BUDGET_SHARE",
-    "CACHE_BYTES_MAX",
-    "CACHE_NAMES_MAX",
-    "IDLE_ITERATION_S",
-    "INDEX_SLICE",
-    "NAME_BYTES_MAX",
-    "NEGATIVE_TTL_S_MAX",
-    "QUERY_BYTES_MAX",
-    "QUERY_FORMS_MAX",
-    "QUOTA_SHARE",
-    "RANDOM_BITS",
-    "SPARE_SLICE_S",
-    "TCP_BYTES_MAX",
-    "TCP_CONNECTIONS_MAX",
-    "TCP_IDLE_S",
-    "TIME_SLICE_S",
-    "UDP_BATCH_MAX",
-    "UDP_BYTES_MAX",
-    "UDP_BYTES_PLAIN",
-    "UNPARSED_MAX",
-    "WAITING_MAX",
-    "ZONE_BYTES_MAX",
-)
-
 NAME_BYTES_MAX: Final = 255
 """Maximum length of a name in wire format."""
 ZONE_BYTES_MAX: Final = 80

@@ -19,8 +19,6 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import FastHistogram, exponential
 
-__all__ = ("DnsCounters", "DnsCollector", "kernel_drops")
-
 LATENCY_BUCKETS_S = exponential(0.000_01, 2, 14)
 """Histogram buckets from 10 µs to 82 ms."""
 _NAMED_TYPES = frozenset(

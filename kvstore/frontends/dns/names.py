@@ -30,20 +30,6 @@ from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 if TYPE_CHECKING:
     from kvstore.extensions.consul.dns.query_execution import QueryExecution
 
-__all__ = (
-    "ParsedName",
-    "NameKind",
-    "Zone",
-    "ZoneKind",
-    "address_label",
-    "address_of_label",
-    "hex_label",
-    "host_wire",
-    "instance_label",
-    "packed_address",
-    "read_name",
-    "wire_name",
-)
 
 LABEL_BYTES_MAX: Final = 63
 _HOST_LABEL = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?")

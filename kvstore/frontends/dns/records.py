@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 
 from dns.rdatatype import RdataType
 
-__all__ = ("Record", "address", "name_record", "soa", "srv", "txt")
-
 _SRV = struct.Struct(">HHH")
 _SOA = struct.Struct(">IIIII")
 _STRING_BYTES_MAX: Final = 255

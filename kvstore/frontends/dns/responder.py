@@ -51,8 +51,6 @@ from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import AuthState
 
-__all__ = ("Deferred", "Responder")
-
 _UNSUPPORTED_TYPES = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
 _FIXED = frozenset(
     (NameKind.NOTHING, NameKind.BRANCH, NameKind.VERSION, NameKind.ADDRESS, NameKind.NAME_SERVER)

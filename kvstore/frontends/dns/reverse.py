@@ -15,8 +15,6 @@ from kvstore.frontends.dns.names import packed_address
 from kvstore.model.names import InstanceName
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
 
-__all__ = ("IndexKey", "ReverseIndex", "Run")
-
 _ADDRESS = re.compile(rb'"address"\s*:\s*"([^"\\]{2,45})"')
 _NODE = re.compile(rb'"node"\s*:\s*"([^"\\]{1,255})"')
 _OF_CONSUL = b'"consul"'

@@ -24,8 +24,6 @@ from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.busy_polling import cpu_quota
 
-__all__ = ("DnsServer",)
-
 
 class DnsServer:
     """Serves DNS from a catalog, with or without a leader. Must be created on a running event

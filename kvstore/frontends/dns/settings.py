@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from kvstore.frontends.dns.limits import ZONE_BYTES_MAX
 from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire
 
-__all__ = ("BadZoneError", "DnsSettings", "make_settings")
-
 TTL_S_MAX = 86_400
 _DATACENTER = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 

@@ -17,8 +17,6 @@ from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.time_budget import Scheduler
 
-__all__ = ("TcpConnection", "TcpEndpoint")
-
 _LOG = logging.getLogger(__name__)
 QUERY_BYTES_MIN = 12
 """Size of the DNS header. A shorter message is invalid, and the rest of the stream cannot be

@@ -25,8 +25,6 @@ from kvstore.frontends.dns.limits import (
     TIME_SLICE_S,
 )
 
-__all__ = ("TimeBudget", "BackgroundWorker", "Scheduler")
-
 _LOG = logging.getLogger(__name__)
 
 Work = Callable[[float], bool]

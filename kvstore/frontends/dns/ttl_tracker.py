@@ -10,8 +10,6 @@ from typing import Final
 from kvstore.frontends.dns.wire import EncodedAnswer
 from kvstore.model.names import ServiceName
 
-__all__ = ("TtlTracker",)
-
 _MARGIN_S: Final = 1.0
 """Margin added to a TTL: resolvers count whole seconds, and a client may still be about to use an
 answer with TTL 0."""

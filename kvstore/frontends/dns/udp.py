@@ -19,8 +19,6 @@ from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Deferred, Responder
 from kvstore.frontends.dns.time_budget import Scheduler
 
-__all__ = ("UdpEndpoint",)
-
 _LOG = logging.getLogger(__name__)
 _ANCILLARY_BYTES = 128
 _IP_PKTINFO = 8  # Linux value; the socket module lacks this constant in Python 3.11

@@ -39,18 +39,6 @@ from kvstore.frontends.dns.limits import (
 from kvstore.frontends.dns.records import Record
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "EncodedAnswer",
-    "MalformedQuery",
-    "Query",
-    "QueryForm",
-    "QueryForms",
-    "malformed_response",
-    "read_simple",
-    "read_query",
-    "error_response",
-)
-
 _HEAD: Final = struct.Struct(">HHHHHH")
 _pack_head: Final = struct.Struct(">2sHHHHH").pack
 """Packs a header whose ID is the first two bytes of the first argument."""

@@ -32,21 +32,6 @@ from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES
 from kvstore.security.settings import certificate_user
 
-__all__ = (
-    "EtcdJsonApi",
-    "READ_ONLY_PATHS",
-    "JsonRoute",
-    "find_routes",
-    "OK_HEADERS",
-    "TYPE_HEADERS",
-    "error_text",
-    "error_response",
-    "stream_error_response",
-    "accept",
-    "authorize",
-    "text_messages",
-)
-
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
 _NOT_POST = EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
 _ACQUIRING_PATHS = ("lock/lock", "election/campaign")

@@ -23,8 +23,6 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.limits import LEVELS_MAX
 from kvstore.frontends.grpc.validation import TXN_TOO_DEEP
 
-__all__ = ("enum_numbers", "is_repeated", "read")
-
 M = TypeVar("M", bound=Message)
 
 _WHITESPACE = " \t\r\n"

@@ -21,8 +21,6 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore.frontends.etcd_json.decoding import enum_numbers, is_repeated
 from kvstore.frontends.etcd_json.limits import CHUNK_BYTES
 
-__all__ = ("chunks", "write")
-
 
 def write(message: Message) -> str:
     """Returns the message as compact JSON."""

@@ -2,13 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = (
-    "LEVELS_MAX",
-    "CHUNK_BYTES",
-    "SPLIT_BYTES",
-    "TEXT_FACTOR",
-)
-
 SPLIT_BYTES = 4 * 1024
 """Bytes of a stream scanned for object boundaries between opportunities to yield."""
 

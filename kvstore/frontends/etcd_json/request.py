@@ -19,8 +19,6 @@ from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
 from kvstore.frontends.http.time_slicing import TimeSlice
 
-__all__ = ("BodyReader", "ObjectSplitter", "caller_of")
-
 _METADATA_PREFIX = "grpc-metadata-"
 _NO_METADATA: Mapping[str, str | bytes] = MappingProxyType({})
 

@@ -11,8 +11,6 @@ import asyncio
 import errno
 import socket
 
-__all__ = ("ListenError", "resolve")
-
 _MISSING = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 

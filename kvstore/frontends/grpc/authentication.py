@@ -28,7 +28,6 @@ from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 if TYPE_CHECKING:
     from kvstore.extensions.audit.log import AuditLog
 
-__all__ = ("LoginNotAppliedError", "Authenticator", "CredentialSource", "carries_token")
 
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000

@@ -10,8 +10,6 @@ from typing import Final
 
 from kvstore.base.extension import installed
 
-__all__ = ("RULES", "AccessRule")
-
 
 class AccessRule(Enum):
     """The requirement that a caller must meet."""

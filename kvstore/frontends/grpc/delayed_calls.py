@@ -20,15 +20,6 @@ from kvstore.frontends.grpc.authorization import AccessRule
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
 from kvstore.store.node.node import Node
 
-__all__ = (
-    "AwaitableCall",
-    "after_alarm",
-    "authorized_stream",
-    "await_handler",
-    "raise_no_space",
-    "client_error",
-)
-
 
 class AwaitableCall(Call):
     """A call whose result can be awaited."""

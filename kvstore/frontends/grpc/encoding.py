@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
-__all__ = ("serialize", "length_delimited", "prefix")
-
 
 def serialize(message: Message, header: bytes = b"") -> bytes:
     """Serializes a response, prepending `header`, the already encoded header field."""

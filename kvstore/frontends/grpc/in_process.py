@@ -32,8 +32,6 @@ from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.streaming import send_all
 
-__all__ = ("CallerInfo", "InProcessCalls", "Send")
-
 _LOG = logging.getLogger(__name__)
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""

@@ -41,8 +41,6 @@ from kvstore.security.settings import LoginConfig
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import Principal
 
-__all__ = ("Interceptors", "is_restricted_learner")
-
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
 
 

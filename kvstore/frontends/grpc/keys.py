@@ -19,16 +19,6 @@ from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.results import Response
 from kvstore.store.node.users import MEMBER
 
-__all__ = (
-    "SESSION_TTL_S",
-    "AsyncKV",
-    "delete_op",
-    "exists",
-    "prefix_end",
-    "put_op",
-    "unchanged",
-)
-
 SESSION_TTL_S = 60
 """TTL of the lease created for a lock or campaign that specifies none. That lease is never
 renewed."""

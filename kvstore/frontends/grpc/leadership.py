@@ -11,8 +11,6 @@ from kvstore.errors import NO_LEADER, EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.store.node.node import Node
 
-__all__ = ("LeaderMonitor", "until_lost")
-
 
 class LeaderMonitor:
     """Closes streams that require a leader after three consecutive checks without one.

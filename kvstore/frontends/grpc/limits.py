@@ -2,21 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = (
-    "GATEWAY_TAKE_BYTES",
-    "KEEP_ALIVES_IN_FLIGHT",
-    "KEEP_ALIVE_CACHE_ENTRIES",
-    "LEADER_CHECKS",
-    "MAX_CLIENT_VERSIONS",
-    "REQUEST_OVERHEAD_BYTES",
-    "SNAPSHOT_CHUNK_BYTES",
-    "TXN_CHECK_BATCH_SIZE",
-    "TAKE_BYTES",
-    "TAKE_MESSAGES",
-    "TXN_INLINE_BYTES",
-    "TXN_LEVELS_MAX",
-)
-
 REQUEST_OVERHEAD_BYTES = 512 * 1024
 """Bytes by which a message may exceed `max_request_bytes` before the transport rejects it."""
 

@@ -18,8 +18,6 @@ from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import digest_of, new_letters
 from kvstore.store.node.node import Node
 
-__all__ = ("PasswordLogin",)
-
 _LOG = logging.getLogger(__name__)
 _ATTEMPTS: Final = 5
 """Maximum verification attempts when the password changes concurrently."""

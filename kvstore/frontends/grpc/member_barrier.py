@@ -11,7 +11,6 @@ from kvstore.errors import Code, EtcdError, detach
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("APPLIED_METHOD", "MemberBarrier")
 
 APPLIED_METHOD: Final = "gateway_heard"
 """The peer RPC that returns whether a member has applied a revision."""

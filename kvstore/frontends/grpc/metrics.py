@@ -13,8 +13,6 @@ from kvstore.errors import Code
 from kvstore.frontends.grpc.call import Method, MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
 
-__all__ = ("GrpcCollector",)
-
 _CODE_NAMES = {code: code.name.title().replace("_", "") for code in Code} | {
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",

@@ -13,8 +13,6 @@ from kvstore.frontends.grpc.authentication import Authenticator, carries_token
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.store.node.users import Principal
 
-__all__ = ("ResponseSlot", "OrderedSession")
-
 
 class ResponseSlot:
     """A slot in the response queue. `response` is None until the request completes."""

@@ -10,7 +10,6 @@ from kvstore.errors import EtcdError, detach
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("RaftPosition", "fetch_position", "serve_position")
 
 _METHOD: Final = "raft_position"
 _TIMEOUT_S: Final = 1.0

@@ -24,8 +24,6 @@ from kvstore.model.names import ValidationError
 from kvstore.pb import pool
 from kvstore.store.node.node import Node
 
-__all__ = ("RpcHandler", "GrpcService", "rpc", "message_types")
-
 RpcHandler = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
 """Takes the request and the call, and returns the response."""
 H = TypeVar("H", bound=Callable[..., Any])

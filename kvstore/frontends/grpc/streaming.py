@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-__all__ = ("send_all",)
-
 
 async def send_all(
     messages: AsyncIterator[bytes], send: Callable[[bytes], Awaitable[None]]

@@ -5,8 +5,6 @@ The decoder fails at 100 nested messages, and some versions do not report that a
 
 from __future__ import annotations
 
-__all__ = ("nesting_depth",)
-
 _SUCCESS, _FAILURE = 2 << 3 | 2, 3 << 3 | 2
 """Field tags of the two operation lists in a TxnRequest."""
 _REQUEST_TXN = 4 << 3 | 2

@@ -29,28 +29,6 @@ from kvstore.frontends.grpc.txn_depth import nesting_depth
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 
-__all__ = (
-    "LEASE_COST_BYTES",
-    "Steps",
-    "TXN_TOO_DEEP",
-    "check_delete",
-    "check_peer_urls",
-    "check_simple_txn",
-    "check_put",
-    "check_quota",
-    "check_range",
-    "check_size",
-    "check_txn",
-    "is_read_only",
-    "is_serializable",
-    "parse",
-    "parse_streamed",
-    "parse_txn",
-    "put_cost",
-    "stream_order_error",
-    "txn_cost",
-)
-
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 

@@ -16,8 +16,6 @@ from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.store.node.users import Users
 
-__all__ = ("NO_HEADERS", "HttpApi", "ApiError", "gzip_body", "plain_text")
-
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)

@@ -29,12 +29,6 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.security.settings import certificate_user
 from kvstore.store.node.users import AuthState, Principal, UserPermissions
 
-__all__ = (
-    "TOKEN_ERRORS",
-    "HttpAuthenticator",
-    "LoginCache",
-)
-
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 """The errors after which a client needs a new token."""
 

@@ -24,16 +24,6 @@ from kvstore.base.request_budget import (
 )
 from kvstore.errors import Code, EtcdError
 
-__all__ = (
-    "BODY_TIMEOUT",
-    "BodyTooLargeError",
-    "allow_anonymous",
-    "fail_incomplete_body",
-    "parse_body",
-    "body_chunks",
-    "read_body",
-)
-
 T = TypeVar("T")
 _BODY: Final = web.RequestKey("body", bytes)
 _CONSUMED: Final = web.RequestKey("body_consumed", bool)

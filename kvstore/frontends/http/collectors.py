@@ -23,9 +23,6 @@ from kvstore.pb.names import alarm_name
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import NodeStatus
 
-__all__ = ("HealthCollector", "NodeCollector", "OsCollector", "PortsCollector")
-
-
 GaugeReader = Callable[[Node, NodeStatus], float]
 
 _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (

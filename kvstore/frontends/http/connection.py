@@ -30,8 +30,6 @@ from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGr
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 from kvstore.security.settings import certificate_user
 
-__all__ = ("FastPath", "HttpConnection", "aiohttp_mismatches", "served_by_port")
-
 
 class FastPath:
     """The state that the connections of one server share."""

@@ -12,8 +12,6 @@ from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.node import Node
 
-__all__ = ("ServerContext",)
-
 
 @dataclass(frozen=True, slots=True)
 class ServerContext:

@@ -26,14 +26,6 @@ from kvstore.frontends.http.api_base import ApiError, plain_text
 if TYPE_CHECKING:
     from kvstore.frontends.http.context import ServerContext
 
-__all__ = (
-    "LOCAL_NAME",
-    "READ_METHODS",
-    "OriginPolicy",
-    "address_of",
-    "host_check",
-    "name_of",
-)
 
 _LOG = logging.getLogger(__name__)
 

@@ -15,8 +15,6 @@ from prometheus_client.samples import Sample
 
 from kvstore.frontends.http.headers import accepted_types
 
-__all__ = ("OPENMETRICS", "TEXT", "Exposition", "negotiate_type")
-
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 

@@ -24,17 +24,6 @@ from aiohttp.typedefs import Handler, Middleware
 from kvstore.frontends.http.replays import Check, ReplayKey, Write
 from kvstore.frontends.http.shared_waits import WaitGroup
 
-__all__ = (
-    "Exchange",
-    "Sample",
-    "SharedWait",
-    "TracingMiddleware",
-    "exchange_of",
-    "offer",
-    "offer_write",
-    "started_write",
-)
-
 Sample: TypeAlias = Callable[[Mapping[str, str]], object]
 """Takes a request's trace context. Returns a trace, or None if the request is not sampled."""
 

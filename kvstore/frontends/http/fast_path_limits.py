@@ -4,21 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "ANNOUNCE_ITERATIONS",
-    "HEADERS_MAX",
-    "HEADS_MAX",
-    "HEAD_BYTES_MAX",
-    "JOINED_BYTES_MAX",
-    "PARSED_TARGET_FACTOR",
-    "PIPELINED_MAX",
-    "REPLAYS_BYTES_MAX",
-    "REPLAY_BYTES_MAX",
-    "REPLAY_OVERHEAD_BYTES",
-    "SWEEP_S",
-    "WRITE_BODY_BYTES_MAX",
-)
-
 HEAD_BYTES_MAX: Final = 8000
 HEADERS_MAX: Final = 64
 """Maximum size of a request line with its headers. Both are below aiohttp's limits."""

@@ -18,8 +18,6 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final, cast
 
-__all__ = ("RESPONSE_BUDGET", "SMALL_BYTES", "FlowControl", "ResponseBudget")
-
 BYTES_MAX: Final = 256 * 1024 * 1024
 """Above this total, connections are closed at their deadline, and above twice this, before it."""
 SMALL_BYTES: Final = 64 * 1024

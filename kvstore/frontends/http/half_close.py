@@ -18,8 +18,6 @@ from aiohttp import web
 
 from kvstore.frontends.http.flow_control import FlowControl
 
-__all__ = ("ACQUIRES", "Phase", "serve_half_closed")
-
 ACQUIRES: Final = web.RequestKey("acquires", bool)
 """Marks a request that waits for a lock, which a disconnected client must not get. It is probed
 without delay."""

@@ -6,8 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from aiohttp import web
 
-__all__ = ("content_type", "is_json", "accepted_types", "accepts_gzip", "parse_unsigned")
-
 
 def parse_unsigned(text: str, *, digits: int = 19) -> int | None:
     """Parses a non-negative integer of at most `digits` digits. Returns None for anything else."""

@@ -15,8 +15,6 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 
-__all__ = ("LIVE_CHECKS", "READY_CHECKS", "CheckResult", "HealthResult", "HealthChecks")
-
 LIVE_CHECKS = ("serializable_read",)
 """Liveness checks. A member that passes them does not need a restart."""
 READY_CHECKS = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")

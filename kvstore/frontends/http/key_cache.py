@@ -22,8 +22,6 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import ReadResult
 
-__all__ = ("sync_keys",)
-
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
 """Delay before retrying a failed read."""

@@ -13,8 +13,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeAlias
 
-__all__ = ("BatchWaker", "Waiters", "completed_wait")
-
 Waiter: TypeAlias = "asyncio.Future[bool]"
 """Resolves to True on a change and to False on timeout."""
 

@@ -16,8 +16,6 @@ from aiohttp import web
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.time_slicing import TimeSlice
 
-__all__ = ("Check", "Replay", "ReplayCache", "ReplayKey", "Write", "is_replayable")
-
 Check: TypeAlias = Callable[[], bool]
 ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
 """The request's key, whether the connection uses TLS, and the user in its client certificate."""

@@ -16,8 +16,6 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from kvstore.frontends.http import fast_path_limits as limits
 
-__all__ = ("HEAD_END", "HeadParser", "RequestHead")
-
 HEAD_END: Final = b"\r\n\r\n"
 
 _REQUEST_LINE: Final = re.compile(

@@ -20,8 +20,6 @@ from kvstore.frontends.http.fast_path import TracingMiddleware
 from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 
-__all__ = ("PORT", "HttpServer")
-
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
 PORT = web.AppKey("port", str)

@@ -18,8 +18,6 @@ from kvstore.frontends.http.replays import Check, Replay, ReplayKey
 from kvstore.frontends.http.request_head import RequestHead
 from kvstore.frontends.http.time_slicing import TimeSlice
 
-__all__ = ("ParkedQuery", "SharedWaits", "WaitGroup")
-
 
 class _Connection(Protocol):
     def resume(self, query: ParkedQuery, replay: Replay | None) -> None:

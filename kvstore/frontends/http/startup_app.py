@@ -14,8 +14,6 @@ from kvstore.frontends.http.cross_origin import host_check
 from kvstore.frontends.http.exposition import Exposition, negotiate_type
 from kvstore.store.node.node import Node
 
-__all__ = ("make_starting_app",)
-
 
 def make_starting_app(
     hosts: Sequence[str], waits_for: Callable[[], str], node: Node | None = None

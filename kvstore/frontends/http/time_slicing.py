@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator, Iterable
 from time import perf_counter
 from typing import Final, TypeVar
 
-__all__ = ("TIME_SLICE_S", "TimeSlice", "time_sliced")
-
 T = TypeVar("T")
 
 TIME_SLICE_S: Final = 0.002

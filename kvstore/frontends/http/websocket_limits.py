@@ -16,8 +16,6 @@ from aiohttp import web
 from kvstore.base.request_budget import READ_TIMEOUT_S, BufferReservation, read_timeout_s
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("LimitedRequestHandler", "WebSocketLimiter", "limited_protocol_factory")
-
 _MESSAGE_TIMEOUT: Final = EtcdError(
     Code.DEADLINE_EXCEEDED, f"message not received within {READ_TIMEOUT_S:g} s"
 )

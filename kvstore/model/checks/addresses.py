@@ -9,8 +9,6 @@ from ipaddress import IPv6Address, ip_address
 
 from kvstore.model.checks.spec import BadCheckError, host_and_port
 
-__all__ = ("BadAddressError", "default_instance_id", "is_host", "is_ip", "split_address")
-
 _LABEL = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]*")
 _ZONE = re.compile(r"[A-Za-z0-9._-]+")
 _OCTET = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"

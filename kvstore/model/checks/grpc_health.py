@@ -17,7 +17,6 @@ from kvstore.model.checks import limits
 if TYPE_CHECKING:
     from h2.connection import H2Connection
 
-__all__ = ("PROTOCOL", "NotGrpcError", "GrpcStatusError", "check_health")
 
 PROTOCOL: Final = "h2"
 """ALPN protocol ID."""

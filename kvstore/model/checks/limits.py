@@ -4,36 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "ARGUMENTS_MAX",
-    "BODY_BYTES_MAX",
-    "CHECKS_MAX",
-    "CONCURRENCY",
-    "DEFAULT_HEALTHY_AFTER",
-    "DEFAULT_INTERVAL_S",
-    "DEFAULT_TIMEOUT_S",
-    "DEFAULT_UNHEALTHY_AFTER",
-    "HEADERS_BYTES_MAX",
-    "HEADERS_MAX",
-    "INTERVAL_MAX_S",
-    "INTERVAL_MIN_S",
-    "JITTER",
-    "LEGACY_INTERVAL_MAX_S",
-    "NAME_CHARS_MAX",
-    "OUTPUT_BYTES_MAX",
-    "DELAY_MIN_S",
-    "PIPE_GRACE_S",
-    "REAP_S",
-    "REDIRECTS_MAX",
-    "RESOLVER_THREADS",
-    "STARTING_INTERVAL_S",
-    "SUMMARY_CHARS_MAX",
-    "TEXT_CHARS_MAX",
-    "THRESHOLD_MAX",
-    "TIMEOUT_MAX_S",
-    "TIMEOUT_MIN_S",
-)
-
 DEFAULT_INTERVAL_S: Final = 10.0
 INTERVAL_MIN_S: Final = 1.0
 """Applies to cluster-run checks. An agent's own checks may use shorter intervals."""

@@ -36,17 +36,6 @@ from kvstore.model.checks.spec import (
 from kvstore.model.checks.target_policy import TargetError, TargetPolicy
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, truncate_output
 
-__all__ = (
-    "Prober",
-    "Target",
-    "address_of",
-    "one_line",
-    "run_command",
-    "ttl_result",
-    "decode_body",
-    "read_text",
-)
-
 T = TypeVar("T")
 _USER_AGENT = "kvstore-check"
 _TOO_MANY_REQUESTS = 429

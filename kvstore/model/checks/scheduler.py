@@ -13,8 +13,6 @@ from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult, ThresholdState, next_delay_s
 
-__all__ = ("ProbeRunner", "Scheduler", "ResultCallback")
-
 _LOG = logging.getLogger(__name__)
 
 ResultCallback = Callable[[ThresholdState, ProbeResult], None]

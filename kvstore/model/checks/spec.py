@@ -24,27 +24,6 @@ from urllib.parse import SplitResult, urlsplit
 from kvstore.model import fields
 from kvstore.model.checks import limits
 
-__all__ = (
-    "RESERVED_HEADERS",
-    "BadCheckError",
-    "Check",
-    "CommandProbe",
-    "GrpcProbe",
-    "HttpProbe",
-    "Probe",
-    "TcpProbe",
-    "TtlProbe",
-    "check_from_json",
-    "distinct",
-    "explicit_address",
-    "host_and_port",
-    "is_extended",
-    "sets_tls",
-    "split_url",
-    "to_json",
-    "validate",
-)
-
 T = TypeVar("T")
 
 

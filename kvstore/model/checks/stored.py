@@ -17,8 +17,6 @@ from kvstore.model.checks.spec import (
     to_json,
 )
 
-__all__ = ("CHECK_TIMEOUTS", "EXTENDED_CHECKS", "TLS_CHECKS", "stored_fields", "with_timeouts")
-
 TLS_CHECKS: Final = "tls_checks"
 """The field in which checks are stored if any of them has TLS settings. Older versions would run
 such checks without those settings. Because they do not know this field, they preserve the checks

@@ -33,17 +33,6 @@ from kvstore.base.listeners import is_own_listener
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 
-__all__ = (
-    "ANYWHERE",
-    "Network",
-    "TargetPolicy",
-    "TargetError",
-    "allowed",
-    "destinations",
-    "is_loopback",
-    "network",
-)
-
 Network: TypeAlias = IPv4Network | IPv6Network
 Address: TypeAlias = IPv4Address | IPv6Address
 

@@ -17,16 +17,6 @@ from typing import Final
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import Check
 
-__all__ = (
-    "ProbeResult",
-    "CheckStatus",
-    "ThresholdState",
-    "ProbeVerdict",
-    "next_delay_s",
-    "truncate_output",
-    "worst",
-)
-
 
 class ProbeVerdict(Enum):
     """The outcome of one probe, using Consul's terms."""

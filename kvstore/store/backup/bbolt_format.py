@@ -14,21 +14,6 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-__all__ = (
-    "BRANCH",
-    "BRANCH_ELEMENT",
-    "BUCKET",
-    "BUCKET_FLAG",
-    "HEADER",
-    "LEAF",
-    "LEAF_ELEMENT",
-    "META_BYTES",
-    "PAGE_BYTES",
-    "Meta",
-    "pack_meta",
-    "unpack_meta",
-)
-
 PAGE_BYTES: Final = 4096
 """The page size of files written here. Files from other hosts may use larger pages."""
 

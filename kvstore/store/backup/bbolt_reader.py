@@ -28,8 +28,6 @@ from kvstore.store.backup.bbolt_format import (
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import SnapshotCorruptError
 
-__all__ = ("BoltFile", "is_bolt")
-
 _PAGE_BYTES_MAX: Final = 65536
 _DEPTH_MAX: Final = 64
 

@@ -27,8 +27,6 @@ from kvstore.store.backup.bbolt_format import (
     pack_meta,
 )
 
-__all__ = ("BoltWriter", "Bucket", "Record", "in_memory")
-
 Record = tuple[bytes, bytes]
 
 _FIRST_PAGE: Final = 2

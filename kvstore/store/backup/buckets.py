@@ -7,32 +7,6 @@ from typing import Final
 
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 
-__all__ = (
-    "AUTH",
-    "AUTH_ENABLED",
-    "AUTH_REVISION",
-    "AUTH_ROLES",
-    "AUTH_USERS",
-    "COMPACTED",
-    "COMPACTION",
-    "CONF_STATE",
-    "EMPTY",
-    "INDEX",
-    "KEY",
-    "LEASE",
-    "LONGEST_REVISION",
-    "META",
-    "NUMBER",
-    "KVSTORE",
-    "KVSTORE_JOURNAL",
-    "KVSTORE_MARKS",
-    "SCHEMA",
-    "STORAGE_VERSION",
-    "TERM",
-    "stored_revision",
-    "revision_key_of",
-)
-
 KEY: Final = b"key"
 """Maps a revision to an encoded mvccpb.KeyValue, byte for byte as in the `revisions` table."""
 LEASE: Final = b"lease"

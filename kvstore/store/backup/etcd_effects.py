@@ -21,8 +21,6 @@ from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 
-__all__ = ("missing_writes",)
-
 _OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     pb.Compare.EQUAL: eq,
     pb.Compare.GREATER: gt,

@@ -26,8 +26,6 @@ from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.etcd_effects import missing_writes
 from kvstore.store.storage.errors import SnapshotCorruptError
 
-__all__ = ("log_segments", "check_not_behind_wal")
-
 _FRAME: Final = struct.Struct("<Q")
 _LENGTH: Final = (1 << 56) - 1
 _PADDING_BITS: Final = 0x7

@@ -24,8 +24,6 @@ from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreF
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_image import read_all
 
-__all__ = ("ExportedStore",)
-
 _NICE: Final = 5
 """Lowers the subprocess's priority in favor of client requests."""
 _WRITE_BYTES: Final = 256 * 1024

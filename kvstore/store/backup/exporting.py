@@ -27,8 +27,6 @@ from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, lease_id
 from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("JOURNAL_CHUNK_RECORDS", "exported_buckets")
-
 _BATCH_KEYS: Final = 300
 """A batch of this many records stays in the CPU cache, which makes the scan three times as fast."""
 JOURNAL_CHUNK_RECORDS: Final = 1_000

@@ -19,15 +19,6 @@ from kvstore.store.backup.time_marks import MAX_GAP_MS, TimeMark, format_time, u
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 from kvstore.store.storage.errors import SnapshotCorruptError
 
-__all__ = (
-    "History",
-    "NotCoveredError",
-    "Target",
-    "keys_at",
-    "read_history",
-    "records_up_to",
-)
-
 
 class Target(NamedTuple):
     """The point to restore: a revision or, if that is 0, a time."""

@@ -48,8 +48,6 @@ from kvstore.store.statemachine.write_txn import Lease
 from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.store import ReadTxn, Store, WriteTxn
 
-__all__ = ("import_file", "last_entry")
-
 _BATCH_KEYS: Final = 50_000
 """The number of keys that are sorted and written in one transaction."""
 _BATCH_BYTES: Final = 32 * 1024**2

@@ -16,8 +16,6 @@ from kvstore.store.storage.backup import verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError
 
-__all__ = ("Summary", "revision_range", "summary")
-
 _BATCH_RECORDS: Final = 1_000
 
 

@@ -10,8 +10,6 @@ import struct
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-__all__ = ("MARK", "MAX_GAP_MS", "TimeMark", "format_time", "unpack_marks")
-
 MARK: Final = struct.Struct(">qqq")
 """One mark. A sequence of marks is their concatenation, in order of revision."""
 MAX_GAP_MS: Final = 3_000

@@ -28,7 +28,6 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-__all__ = ("ENCRYPTED_MAGIC", "MAX_UNPACKED_BYTES", "UnpackError", "is_packed", "unpack")
 
 ENCRYPTED_MAGIC: Final = b"KVBKENC1"
 """The prefix of an encrypted backup. The digit is the format version."""

@@ -62,8 +62,6 @@ from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
 from raft.types import ConfChangeKind, Entry, EntryKind
 
-__all__ = ("Applier",)
-
 _LOG = logging.getLogger(__name__)
 _KEY_ONLY_KINDS: Final = frozenset(
     bytes((kind,)) for kind in (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN)

@@ -28,8 +28,6 @@ from kvstore.store.node.limits import (
     CPU_CONTENTION_S,
 )
 
-__all__ = ("BusyPolling", "cpu_quota", "has_cpu_quota")
-
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
     """Returns this process's CPU quota in CPUs (cgroup v2: cpu.max), or None if it has none."""

@@ -8,8 +8,6 @@ from typing import TypeAlias, TypeVar, cast
 
 from kvstore.errors import EtcdError
 
-__all__ = ("Done", "awaited", "converted")
-
 T = TypeVar("T")
 U = TypeVar("U")
 

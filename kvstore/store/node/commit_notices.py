@@ -20,8 +20,6 @@ from typing import Final
 from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
 from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
 
-__all__ = ("FORWARDED_REQUESTS", "CommitNotifier")
-
 FORWARDED_REQUESTS: Final = frozenset((ForwardProposal, ForwardRead))
 """The messages with which a follower forwards a client request. Kept for backward compatibility."""
 

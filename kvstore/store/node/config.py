@@ -9,8 +9,6 @@ from pathlib import Path
 from kvstore.store.node.limits import SNAPSHOT_MIN_WAL_BYTES
 from kvstore.store.storage.limits import SEGMENT_BYTES
 
-__all__ = ("NodeConfig",)
-
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:

@@ -30,8 +30,6 @@ from kvstore.store.statemachine import StateView
 from kvstore.store.statemachine.hashing import ChunkHash
 from kvstore.store.statemachine.jobs import Job
 
-__all__ = ("UNKNOWN_MEMBER", "CorruptionChecker", "outvoted")
-
 _LOG = logging.getLogger(__name__)
 
 UNKNOWN_MEMBER: Final = 0

@@ -26,8 +26,6 @@ from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
 from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply, Message
 from raft.types import Entry
 
-__all__ = ("DeferredSender",)
-
 
 class _AppendBatch:
     """Consecutive single-entry appends that have not been sent yet."""

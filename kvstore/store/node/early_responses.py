@@ -32,8 +32,6 @@ from kvstore.store.node.limits import MAX_PREDICTED_BYTES, MAX_PREDICTED_ENTRIES
 from kvstore.store.statemachine import ApplyResult, predict
 from raft.types import Entry
 
-__all__ = ("ResultPredictor", "PredictionError")
-
 
 class PredictionError(Exception):
     """An entry's result differs from the one sent to its proposer. This indicates a bug."""

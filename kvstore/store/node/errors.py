@@ -15,18 +15,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from kvstore.store.statemachine.membership import Member
 
-__all__ = (
-    "ConfigurationError",
-    "ClusterUnreachableError",
-    "DataDirUnusableError",
-    "ForeignDataDirError",
-    "NotAMemberError",
-    "StartupError",
-    "StopKind",
-    "StopReason",
-    "how_to_replace",
-)
-
 
 class StartupError(Exception):
     """The member cannot start."""

@@ -25,8 +25,6 @@ from kvstore.store.statemachine.features import (
 )
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
-__all__ = ("FeatureNegotiator",)
-
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
 """The peer RPC that lists supported features. Older versions reject it as unknown."""

@@ -20,8 +20,6 @@ from kvstore.store.node.results import HashResult
 from kvstore.store.statemachine import StateView
 from kvstore.store.statemachine.compaction import keep_hash
 
-__all__ = ("HistoryHashes",)
-
 _HASH_REQUESTED: Final = "hash_asked"
 
 

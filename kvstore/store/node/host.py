@@ -23,8 +23,6 @@ from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.store import Store, TableSpec
 
-__all__ = ("Host", "Lock", "OsHost")
-
 
 class Lock(Protocol):
     """An exclusive lock on a data directory."""

@@ -14,8 +14,6 @@ from kvstore.store.node.peer_rpc import PeerRpcClient
 from kvstore.store.node.read_queue import Caller, Reading
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 
-__all__ = ("ClusterMember", "Proposer", "ServingReader", "StateReader")
-
 T = TypeVar("T")
 
 

@@ -26,8 +26,6 @@ from kvstore.store.statemachine import Member, member_attributes_payload
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry
 
-__all__ = ("JoinChecker",)
-
 _LOG = logging.getLogger(__name__)
 _ADMIT: Final = "member_let_in"
 

@@ -25,7 +25,6 @@ from raft.messages import Append, from_wire, to_wire
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("LearnerRelay", "source_of")
 
 _ENTRIES: Final = "entries"
 """The peer RPC that takes [member, index, term] and returns the committed entries after the index

@@ -16,8 +16,6 @@ from typing import Final, Protocol
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.interfaces import ClusterMember, StateReader
 
-__all__ = ("LearnerStaleness",)
-
 _LOG = logging.getLogger(__name__)
 _READS_PER_BOUND: Final = 4
 _RETRY_S: Final = 0.1

@@ -33,8 +33,6 @@ from kvstore.store.node.results import LeaseTimes
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.features import AUTH
 
-__all__ = ("LeaseCalls",)
-
 _MAX_LEASE_ID = (1 << 63) - 1
 _RECONFIRM_FRACTION = 0.75
 """The fraction of a confirmation's lifetime after which a renewal requests the next one."""

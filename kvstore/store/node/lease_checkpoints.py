@@ -31,8 +31,6 @@ from kvstore.store.statemachine import ApplyResult, StateMachine
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
 from kvstore.store.statemachine.leases import checkpoints_payload
 
-__all__ = ("LeaseCheckpointer",)
-
 
 class LeaseCheckpointer:
     """Proposes a leader's checkpoints, one entry at a time."""

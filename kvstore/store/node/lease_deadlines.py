@@ -35,8 +35,6 @@ from kvstore.store.node.limits import (
     MAX_RENEWALS_PER_CALL,
 )
 
-__all__ = ("DEFERRED", "Lessor", "minimum_ttl_s")
-
 DEFERRED: Final = -1
 """In place of a TTL: the result depends on a log entry that is not applied yet. Renew again."""
 

@@ -15,8 +15,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
-__all__ = ("StallHistory",)
-
 _IGNORED_TICKS: Final = 2
 """Progress is sampled at each tick, so shorter delays look like normal operation."""
 

@@ -59,8 +59,6 @@ from raft.messages import Message
 from raft.node import Persist, RaftNode
 from raft.types import Fetch, Role
 
-__all__ = ("MemberRuntime", "launch", "CoreCounters")
-
 _LOG = logging.getLogger(__name__)
 _LEAVE_ELECTIONS = 3
 """The number of election timeouts for which a removed member stays connected."""

@@ -14,8 +14,6 @@ from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES, REPLICATED_LOG_BYTES
 from raft.limits import ENTRY_MEMORY_BYTES
 from raft.node import RaftNode
 
-__all__ = ("LogMemory",)
-
 
 class LogMemory:
     """Unloads persisted entries from Raft's memory when they exceed the limits."""

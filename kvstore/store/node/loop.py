@@ -39,8 +39,6 @@ from raft.messages import Append, AppendReply, CommitNotice, Message
 from raft.node import Persist
 from raft.types import Entry, Fetch
 
-__all__ = ("MemberLoop", "LoopDelegate")
-
 _LOG = logging.getLogger(__name__)
 _WATCHDOG_S: Final = 0.02
 _WRITE_MESSAGES: Final = frozenset((Append, AppendReply))

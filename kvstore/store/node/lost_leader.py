@@ -14,8 +14,6 @@ from collections.abc import Callable
 from raft.node import RaftNode
 from raft.types import NO_NODE
 
-__all__ = ("LostLeaderDetector",)
-
 
 class LostLeaderDetector:
     """Monitors a follower's connection to its leader."""

@@ -34,7 +34,6 @@ from kvstore.store.watch.hub import WatchHub
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("CLUSTER_VERSION", "BackgroundTasks", "PeriodicCompaction")
 
 _LOG = logging.getLogger(__name__)
 

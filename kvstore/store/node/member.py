@@ -67,8 +67,6 @@ from raft.messages import Message
 from raft.node import Persist, RaftNode
 from raft.types import NO_NODE, ConfChange, Entry, Fetch, HardState, Role
 
-__all__ = ("LogWriter", "MemberCore", "Work")
-
 _LOG = logging.getLogger(__name__)
 _INTERNAL_KINDS: Final = frozenset(
     (

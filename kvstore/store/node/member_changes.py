@@ -32,7 +32,6 @@ from raft.types import ConfChange, ConfChangeKind, Role
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("MemberChanges",)
 
 _LOG = logging.getLogger(__name__)
 _STALE_VIEW_ERRORS: Final = (

@@ -17,15 +17,6 @@ from kvstore.store.node.limits import HEALTHY_CONNECTION_S, LEARNER_READY_PERCEN
 from kvstore.store.statemachine.membership import ConfContext, Member
 from raft.types import ConfChange, ConfChangeKind
 
-__all__ = (
-    "MembershipValidator",
-    "cluster_id_of",
-    "conf_change",
-    "learner_ready",
-    "member_id_of",
-    "valid_peer_urls",
-)
-
 _PEER_SCHEMES = ("http", "https", "unix", "unixs")
 
 

@@ -7,8 +7,6 @@ from typing import Protocol
 
 from kvstore.store.statemachine import Change
 
-__all__ = ("Overlay",)
-
 
 class Overlay(Protocol):
     """A layer on top of a member.

@@ -23,7 +23,6 @@ from kvstore.store.statemachine.membership import Member
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("MembershipPropagation",)
 
 _LOG = logging.getLogger(__name__)
 _COMMITTED: Final = "committed"

@@ -31,8 +31,6 @@ from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, PeerNetwork
 
-__all__ = ("PeerHistoryCheck",)
-
 _CHECKS_MAX: Final = 16
 """Limit on concurrent checks. Further peers are checked when they dial again."""
 _VERIFIED_MAX: Final = 256

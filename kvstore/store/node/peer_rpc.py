@@ -41,27 +41,6 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.transport import LocalMember, PeerTransport
 
-__all__ = (
-    "BACKUP_STATUS",
-    "DISK_HANGS",
-    "DISK_SHORT",
-    "HASH_SPAN",
-    "NO_WAIT",
-    "PROMOTE",
-    "RENEW",
-    "RENEW_PERMITTED",
-    "TIMES",
-    "MALFORMED_RESPONSE",
-    "MALFORMED_REQUEST",
-    "Handler",
-    "PeerRpcClient",
-    "serve_call",
-    "integer_and_flag_of",
-    "integer_of",
-    "integers_of",
-    "decode_response",
-)
-
 _LOG = logging.getLogger(__name__)
 
 RENEW = "lease_renew"

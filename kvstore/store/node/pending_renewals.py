@@ -28,8 +28,6 @@ from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack
 from kvstore.store.statemachine.command import CommandError
 
-__all__ = ("PendingRenewals",)
-
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
 """The request is [encoded identity or None, lease IDs]. Older leaders reject the method."""

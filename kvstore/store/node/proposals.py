@@ -37,8 +37,6 @@ from kvstore.store.node.limits import (
 from kvstore.store.statemachine import ApplyResult
 from kvstore.store.statemachine.command import CommandKind
 
-__all__ = ("UNLIMITED_WINDOW_BYTES", "Pending", "Proposals", "RequestIds")
-
 _MASK_16: Final = (1 << 16) - 1
 _MASK_48: Final = (1 << 48) - 1
 UNLIMITED_WINDOW_BYTES: Final = 1 << 60

@@ -22,8 +22,6 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import UNLIMITED_WINDOW_BYTES
 from kvstore.store.statemachine.quota import reserve_bytes
 
-__all__ = ("QuotaTracker",)
-
 _MIN_SPACE_DIVISOR: Final = 8
 """The remaining space counts as at least this fraction of the reserve. A compacted store reuses its
 pages, and can stay just below its quota for long."""

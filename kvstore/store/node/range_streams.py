@@ -16,8 +16,6 @@ from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.ranges import RangeResult
 from kvstore.store.statemachine.wire import varint
 
-__all__ = ("range_chunks",)
-
 
 class _Page(NamedTuple):
     revision: int

@@ -17,8 +17,6 @@ from typing import Final
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, TOO_MANY_REQUESTS, EtcdError
 from kvstore.store.node.limits import MAX_WAITING_READS, READ_RETRY_S
 
-__all__ = ("ReadRounds",)
-
 _LONG_AGO_S: Final = 1e9
 
 

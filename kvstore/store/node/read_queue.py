@@ -28,8 +28,6 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.statemachine import Job, Principal, StateMachine, StateView
 
-__all__ = ("Caller", "Read", "ReadJobs", "Reading")
-
 T = TypeVar("T")
 
 Reading: TypeAlias = Callable[[StateView], Job[T]]

@@ -20,8 +20,6 @@ from kvstore.store.node.limits import RENEWAL_BATCH, RENEWAL_BATCH_WAIT_S
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.users import Users
 
-__all__ = ("RenewalBatcher",)
-
 
 class _Request(NamedTuple):
     lease_id: int

@@ -22,8 +22,6 @@ from kvstore.store.node.read_queue import Read
 from kvstore.store.statemachine import ApplyResult, Job, StateView
 from raft.types import Entry
 
-__all__ = ("Stage", "StageRecorder", "Trace", "TraceScope", "current_traces")
-
 _HEAD_BYTES: Final = 9
 """An entry starts with its kind and its request ID, which together identify it."""
 

@@ -18,8 +18,6 @@ from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 from raft.types import Role
 
-__all__ = ("KeyCount", "raft_status", "status_of")
-
 _ROLES: Final = {
     Role.FOLLOWER: "StateFollower",
     Role.PRE_CANDIDATE: "StatePreCandidate",

@@ -13,8 +13,6 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
-__all__ = ("Report", "ThreadWorker", "Worker")
-
 T = TypeVar("T")
 Report = Callable[[Any, BaseException | None], None]
 

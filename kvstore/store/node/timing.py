@@ -16,8 +16,6 @@ from kvstore.store.node.limits import CONFIRMED_S, DISK_TIMEOUT_S, REQUEST_TIMEO
 from raft.limits import WRITE_STALL_TIMEOUTS
 from raft.types import NO_NODE
 
-__all__ = ("Timing", "timeout_error")
-
 
 @dataclass(frozen=True, slots=True)
 class Timing:

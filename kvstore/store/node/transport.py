@@ -19,21 +19,6 @@ from kvstore.store.statemachine import Member
 from raft.messages import InstallSnapshot, Message
 from raft.types import SnapshotMeta
 
-__all__ = (
-    "MEMBERS_QUERY",
-    "Cluster",
-    "LocalMember",
-    "PeerNetwork",
-    "PeerTransport",
-    "JoinStatus",
-    "JoinState",
-    "JoinStatusLookup",
-    "LEADER_QUERY",
-    "WaitingPort",
-    "undecided",
-    "no_preparation",
-)
-
 MEMBERS_QUERY: Final = 1
 """The requester ID for fetching only the member list."""
 LEADER_QUERY: Final = 2

@@ -10,17 +10,6 @@ from urllib.parse import urlsplit
 
 from kvstore.security.settings import SecureDialer
 
-__all__ = (
-    "NOT_BOOTSTRAPPED",
-    "NO_SUCH_PURPOSE",
-    "REMOVED",
-    "Address",
-    "AddressError",
-    "DialTls",
-    "PeerRejectedError",
-    "SnapshotRejectedError",
-)
-
 REMOVED = "was removed from the cluster"
 """The suffix of a permanent rejection. All versions match on this exact text."""
 

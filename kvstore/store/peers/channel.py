@@ -20,8 +20,6 @@ from kvstore.store.peers.limits import (
 from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import FrameKind, check_types, frame
 
-__all__ = ("Channel", "ChannelOwner")
-
 
 class ChannelOwner(Protocol):
     """The callbacks of a connection's owner."""

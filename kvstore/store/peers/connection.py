@@ -13,8 +13,6 @@ from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX, SOCKET_BUFFER_BYTES
 from kvstore.store.peers.wire import FrameError, FrameReader, unpack
 from raft.errors import WireError
 
-__all__ = ("FramedConnection",)
-
 _TLS_START: Final = b"\x16\x03"
 
 

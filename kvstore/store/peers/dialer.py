@@ -21,8 +21,6 @@ from kvstore.store.peers.wire import (
     hello_frame,
 )
 
-__all__ = ("Dialer", "OutboundConnection")
-
 
 @dataclass(frozen=True, slots=True)
 class Dialer:

@@ -4,43 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "RESPONSES_UNREAD_BYTES_MAX",
-    "CALLS_PENDING_MAX",
-    "CALLS_SERVED_MAX",
-    "CHUNK_BYTES",
-    "CHUNKS_UNWRITTEN_BYTES_MAX",
-    "DIAL_TIMEOUT_S",
-    "FIRST_MEMBER_RECONNECT_S",
-    "FORMER_PEERS_LOCAL_WAIT_S",
-    "FORMER_PEERS_WAIT_S",
-    "FORWARDS_WAIT_S",
-    "FRAME_BYTES_MAX",
-    "FRAME_BYTES_TARGET",
-    "HANDSHAKE_BYTES_MAX",
-    "INBOUND_CONNECTIONS_MAX",
-    "MESSAGES_QUEUED_BYTES_MAX",
-    "MESSAGES_QUEUED_MAX",
-    "PING_S",
-    "PING_TIMEOUT_MAX_S",
-    "PING_TIMEOUT_S",
-    "QUERY_TIMEOUT_S",
-    "QUIET_START_S",
-    "RECONNECT_MAX_S",
-    "RECONNECT_MIN_S",
-    "REJECTIONS_REMEMBERED_MAX",
-    "SNAPSHOT_BYTES_PER_S",
-    "SNAPSHOT_IDLE_S",
-    "SNAPSHOT_KEEPALIVE_S",
-    "SOCKET_BUFFER_BYTES",
-    "UNKNOWN_PEERS_MAX",
-    "ACK_MIN_INTERVAL_S",
-    "ACK_BYTES",
-    "ACK_TIMEOUT_S",
-    "WINDOW_BYTES",
-    "TARGET_DELAY_S",
-)
-
 HANDSHAKE_BYTES_MAX: Final = 4096
 """The maximum frame size before the handshake has completed."""
 

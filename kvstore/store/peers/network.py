@@ -64,8 +64,6 @@ from kvstore.store.statemachine import Member
 from kvstore.store.storage.disk import OsDisk
 from raft.messages import InstallSnapshot, Message
 
-__all__ = ("TLS_REQUIRED_FRAME", "Peers", "TcpNetwork")
-
 TLS_REQUIRED_FRAME = frame(
     FrameKind.REFUSED, "this port requires TLS: the member's peer URL must begin with https://"
 )

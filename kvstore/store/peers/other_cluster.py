@@ -14,8 +14,6 @@ from kvstore.store.node.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.wire import Hello
 
-__all__ = ("other_cluster_rejection",)
-
 _TEXT_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX // 2
 
 

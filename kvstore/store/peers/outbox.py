@@ -16,8 +16,6 @@ from kvstore.store.peers.limits import (
 )
 from raft.messages import Append, ForwardConfChange, ForwardProposal, Message
 
-__all__ = ("LARGE", "Outbox")
-
 LARGE: Final = frozenset((Append, ForwardProposal, ForwardConfChange))
 """The message types that carry client writes and must stay in order. All others are small, need no
 ordering, and are latency-critical for elections and reads."""

@@ -52,7 +52,6 @@ from raft.messages import Message, from_wire
 if TYPE_CHECKING:
     from kvstore.store.peers.snapshot_transfer import SnapshotReception
 
-__all__ = ("BootstrapConnection", "InboundConnection", "PeerServer")
 
 _LOG = logging.getLogger(__name__)
 

@@ -39,8 +39,6 @@ from kvstore.store.storage.snapshot import SnapshotReceiver, check_free_space
 from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
 
-__all__ = ("SnapshotSink", "SnapshotReception", "send_snapshot")
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -27,8 +27,6 @@ from kvstore.store.peers.limits import (
 )
 from kvstore.store.peers.wire import FrameKind, frame
 
-__all__ = ("Acknowledger", "Window")
-
 _MIN_BYTES, _INITIAL_BYTES, _MAX_BYTES = WINDOW_BYTES
 _GROWTH_MAX: Final = 2.0
 _INCREASE_BYTES: Final = ACK_BYTES

@@ -37,26 +37,6 @@ from kvstore.store.statemachine import Member
 from raft.messages import Append, Message, to_wire
 from raft.types import Entry
 
-__all__ = (
-    "MAGIC",
-    "VERSION",
-    "FrameError",
-    "FrameReader",
-    "Hello",
-    "FrameKind",
-    "MessageFrames",
-    "Purpose",
-    "cluster_query_frame",
-    "check_types",
-    "cluster_frame",
-    "frame",
-    "hello_frame",
-    "read_requester_id",
-    "read_cluster",
-    "read_hello",
-    "unpack",
-)
-
 MAGIC: Final = "kvstore peer"
 VERSION: Final = 1
 """The protocol version, which must be the same on both sides."""

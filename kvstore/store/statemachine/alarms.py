@@ -16,8 +16,6 @@ from kvstore.store.statemachine.wire import bytes_field, int_field
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("change", "load_alarms", "alarm_error")
-
 _ALARMS_FIELD = 2
 _MEMBER_FIELD = 1
 _TYPE_FIELD = 2

@@ -34,8 +34,6 @@ from kvstore.store.statemachine.results import ApplyResult, Change, Login, new_r
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from raft.types import Entry, EntryKind
 
-__all__ = ("ApplyBatch", "BatchOwner")
-
 _AS_USER: Final = int(CommandKind.AS_USER)
 
 

@@ -29,8 +29,6 @@ from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_BATCH
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
 
-__all__ = ("apply", "largest", "with_final_ttls", "void")
-
 # An enum member lookup costs as much as ten integer comparisons.
 _DELETE: Final = int(BatchAction.DELETE)
 _PUT_KEEP: Final = int(BatchAction.PUT_KEEP)

@@ -34,19 +34,6 @@ from kvstore.store.statemachine.limits import (
 from kvstore.store.statemachine.tables import JOURNAL, revision_key
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = (
-    "EMPTY",
-    "ChangeCause",
-    "JournalExtent",
-    "Journal",
-    "JournalRecord",
-    "journal_at",
-    "journal_oldest",
-    "journal_scan",
-    "journal_search",
-    "load_extent",
-)
-
 
 class ChangeCause(IntEnum):
     """The kind of command that changed a key. The values are persisted."""

@@ -15,34 +15,6 @@ from typing import Final, NamedTuple, cast
 
 import msgpack
 
-__all__ = (
-    "ABSENT",
-    "ANY_REVISION",
-    "BatchAction",
-    "BatchFailure",
-    "BatchItem",
-    "BatchOutcome",
-    "Command",
-    "CommandError",
-    "CommandKind",
-    "UnknownCommandError",
-    "batch_length",
-    "batch_payload",
-    "decode",
-    "encode",
-    "encode_as",
-    "expiry_payload",
-    "has_final_ttls",
-    "login_payload",
-    "member_attributes_payload",
-    "outcomes_body",
-    "read_batch",
-    "read_expiry",
-    "read_login",
-    "read_member_attributes",
-    "read_outcomes",
-)
-
 
 class CommandKind(IntEnum):
     """The kinds of commands. The values are persisted and never reused.

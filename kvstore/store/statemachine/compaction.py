@@ -33,8 +33,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.wire import int_field, is_first_version, key_span, varint_bytes
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = ("Superseding", "keep_hash", "keeps_hash", "look_ahead", "remove", "retarget")
-
 _REVISION_END: Final = 16
 """The length of main and sub in a key of `revisions`."""
 

@@ -16,8 +16,6 @@ from kvstore.store.statemachine.limits import (
 )
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
-__all__ = ("StateMachineConfig",)
-
 
 @dataclass(frozen=True, slots=True)
 class StateMachineConfig:

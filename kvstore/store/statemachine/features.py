@@ -25,20 +25,6 @@ from kvstore.store.statemachine.command import CommandError, UnknownCommandError
 if TYPE_CHECKING:
     from kvstore.store.statemachine.write_txn import PendingState
 
-__all__ = (
-    "AUTH",
-    "HEALTH_RESERVE",
-    "KNOWN",
-    "LEASE_CHECKPOINTS",
-    "ON_DEMAND",
-    "ZOOKEEPER",
-    "ZOOKEEPER_DISABLED",
-    "enable",
-    "features_payload",
-    "pack_features",
-    "unsupported_error",
-    "unpack_features",
-)
 
 AUTH: Final = "auth"
 """Users, roles and permissions: commands 20 to 39."""

@@ -17,8 +17,6 @@ from kvstore.store.statemachine.limits import FOLDER_CACHE_BYTES
 from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("FolderCache",)
-
 _NAME_BYTES: Final = 48
 _FOLDER_BYTES: Final = 320
 """The memory overhead of a name and of a folder."""

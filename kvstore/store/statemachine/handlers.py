@@ -41,8 +41,6 @@ from kvstore.store.statemachine.results import ApplyResult
 from kvstore.store.statemachine.write_txn import PendingState
 from raft.types import ConfChange
 
-__all__ = ("HANDLERS", "apply_conf_change")
-
 Handler: TypeAlias = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 

@@ -52,17 +52,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.wire import key_span
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = (
-    "HashResult",
-    "HistoryHash",
-    "ChunkHash",
-    "hash_kv",
-    "hash_chunk",
-    "hash_span",
-    "hash_state",
-    "next_hash",
-)
-
 _REVISION_KEY_BYTES = 16
 
 _RETAINED_CHECK_COST = 4

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TypeAlias, TypeVar
 
-__all__ = ("Job", "run")
-
 T = TypeVar("T")
 
 Job: TypeAlias = Generator[None, None, T]

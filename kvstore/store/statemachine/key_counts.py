@@ -28,8 +28,6 @@ from kvstore.store.statemachine.results import DELETE, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, floor_of, ordered_key
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("LiveCounts",)
-
 _UNKNOWN: Final = -1
 
 

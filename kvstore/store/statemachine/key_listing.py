@@ -29,16 +29,6 @@ from kvstore.store.statemachine.tables import (
 )
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = (
-    "KeyFolder",
-    "KeyListing",
-    "KeyRevision",
-    "key_sizes",
-    "list_level",
-    "live_keys",
-    "versions",
-)
-
 _WALK_COST: Final = 5
 """The fixed cost of one scan step, in value reads."""
 KeyRevision = tuple[int, bytes | None]

@@ -46,8 +46,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.wire import is_first_version, varint_bytes
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = ("KeySweep", "is_key_sweep_cheaper", "was_interrupted")
-
 _LISTS: Final = b"swept/"
 """The key prefix of the lists in `meta`, followed by a number. Lists are sorted and have fixed-size
 items."""

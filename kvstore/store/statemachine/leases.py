@@ -27,24 +27,6 @@ from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = (
-    "attached_keys",
-    "create_lease",
-    "checkpoint",
-    "checkpoints_payload",
-    "clear_checkpoints",
-    "delete_lease",
-    "expire",
-    "grant",
-    "has_keys",
-    "load_leases",
-    "lower_checkpoints",
-    "put_lease",
-    "revoke",
-    "with_final_ttl",
-    "min_grant_ttl",
-)
-
 _RECORD = struct.Struct(">qq")
 _ID = struct.Struct(">q")
 _GRANT_ID_FIELD = 2

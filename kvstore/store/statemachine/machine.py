@@ -50,8 +50,6 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store, TableSpec, WriteTxn
 from raft.types import ConfState, Entry
 
-__all__ = ("StateMachine",)
-
 
 class StateMachine:
     """A member's state machine, as of the last committed or held batch."""

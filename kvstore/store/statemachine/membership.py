@@ -17,16 +17,6 @@ from kvstore.errors import EtcdError
 from kvstore.store.statemachine.command import CommandError
 from raft.types import ConfChange, ConfChangeKind, ConfState
 
-__all__ = (
-    "ConfContext",
-    "Member",
-    "apply_change",
-    "conf_state",
-    "pack_member",
-    "change_error",
-    "unpack_member",
-)
-
 
 class Member(NamedTuple):
     """A cluster member. `name` and `client_urls` are empty until its first start."""

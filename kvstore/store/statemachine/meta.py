@@ -26,24 +26,6 @@ from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.errors import IncompatibleStoreError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = (
-    "NEVER_COMPACTED",
-    "Compaction",
-    "FormatError",
-    "SweepState",
-    "bump_revision",
-    "load_carried",
-    "load_compactions",
-    "load_hashed",
-    "load_state",
-    "load_sweep",
-    "save_compaction",
-    "put_carried",
-    "put_member",
-    "save_state",
-    "save_sweep",
-)
-
 _FORMAT_KEY: Final = b"format"
 _APPLIED_KEY: Final = b"applied"
 _CLUSTER_VERSION_KEY: Final = b"cluster_version"

@@ -26,18 +26,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = (
-    "LiveVersion",
-    "ScanStep",
-    "fetch",
-    "last_put",
-    "missing_revision_error",
-    "newest",
-    "newest_any",
-    "stored",
-    "walk",
-)
-
 LiveVersion = tuple[bytes, bytes]
 """A live version: its key and record in `keys`."""
 

@@ -12,8 +12,6 @@ from typing import Final
 
 from kvstore.store.statemachine.limits import OVERWRITTEN_GAP, OVERWRITTEN_RANGES
 
-__all__ = ("NEVER", "Overwritten")
-
 NEVER: Final = (1 << 63, 1 << 63)
 """A range after all revisions."""
 

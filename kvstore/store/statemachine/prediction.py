@@ -29,8 +29,6 @@ from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
 from raft.types import Entry, EntryKind
 
-__all__ = ("Prediction", "predict", "keys_named")
-
 _SMALL_TXN_MAX: Final = 32
 """A transaction with at most this many compares or operations is fast in any state."""
 

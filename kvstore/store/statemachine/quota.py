@@ -8,17 +8,6 @@ from typing import Final
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind, read_batch
 
-__all__ = (
-    "DEFAULT_QUOTA_BYTES",
-    "EMPTY_STORE_BYTES",
-    "LEASE_GRANT_COST_BYTES",
-    "batch_cost",
-    "cost_bytes",
-    "put_cost",
-    "reserve_bytes",
-    "txn_cost",
-)
-
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 EMPTY_STORE_BYTES: Final = 64 * 1024
 """The approximate size of an empty store file, which is excluded from the quota."""

@@ -27,8 +27,6 @@ from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, ordered_key
 from kvstore.store.statemachine.wire import varint
 
-__all__ = ("RangeCache", "PairRun", "kvs_fields")
-
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16
 """The number of cached pairs that cost as much as one pair from the store."""

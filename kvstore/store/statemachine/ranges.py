@@ -39,8 +39,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.wire import int_field, pair, varint
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("CountCache", "RangeResult", "RangeReader", "select")
-
 _ORDER_NONE: Final = RangeRequest.SortOrder.NONE
 _ASCEND: Final = RangeRequest.SortOrder.ASCEND
 _DESCEND: Final = RangeRequest.SortOrder.DESCEND

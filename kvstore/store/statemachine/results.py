@@ -13,8 +13,6 @@ from typing import Final, NamedTuple, cast
 from kvstore.errors import EtcdError
 from raft.types import ConfChange
 
-__all__ = ("DELETE", "PUT", "Change", "Login", "ApplyResult", "new_change", "new_result")
-
 PUT: Final = 0
 DELETE: Final = 1
 

@@ -28,37 +28,6 @@ from typing import Final
 
 from kvstore.store.storage.store import TableSpec
 
-__all__ = (
-    "ALARMS",
-    "AFTER_ALL_STAMPS",
-    "FIRST_KEY",
-    "JOURNAL",
-    "KEYS",
-    "LEASES",
-    "LEASE_KEYS",
-    "MEMBERS",
-    "META",
-    "REMOVED",
-    "REVISIONS",
-    "STAMP_BYTES",
-    "TABLES",
-    "TOMBSTONE_MARK",
-    "Version",
-    "floor_of",
-    "key_of",
-    "key_of_ordered",
-    "lease_bytes",
-    "lease_id",
-    "member_id",
-    "ordered_key",
-    "prefix_end",
-    "range_bounds",
-    "read_version",
-    "revision_key",
-    "stamp_of",
-    "version_record",
-)
-
 REVISIONS: Final = "revisions"
 KEYS: Final = "keys"
 LEASES: Final = "leases"

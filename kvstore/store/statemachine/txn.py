@@ -29,8 +29,6 @@ from kvstore.store.statemachine.tables import Version, range_bounds, read_versio
 from kvstore.store.statemachine.wire import bytes_field, int_field, varint
 from kvstore.store.statemachine.write_txn import PendingState
 
-__all__ = ("TxnPath", "choose_path", "delete_range", "put", "read_txn", "write_txn")
-
 _HEADER: Final = 1
 _PREV_KV: Final = b"\x12"
 _PREV_KVS: Final = b"\x1a"

@@ -56,8 +56,6 @@ from kvstore.store.statemachine.txn import read_txn
 from kvstore.store.statemachine.wire import tombstone_event
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("StateView",)
-
 _REVISION_KEY_BYTES: Final = 16
 
 

@@ -9,18 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "bytes_field",
-    "int_field",
-    "is_first_version",
-    "key_span",
-    "pair",
-    "tombstone",
-    "tombstone_event",
-    "varint",
-    "varint_bytes",
-)
-
 _MOD: Final = 0x18
 """The tag of a pair's mod_revision field."""
 _SHORT_KEY_END: Final = 2 + 0x7F

@@ -51,8 +51,6 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.wire import pair, tombstone, tombstone_event
 from kvstore.store.storage.store import WriteTxn
 
-__all__ = ("PendingState", "Lease", "AppliedState")
-
 
 class Lease(NamedTuple):
     """The replicated part of a lease. Only the leader tracks its deadline."""

@@ -14,8 +14,6 @@ from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.snapshot import SnapshotHeader, content_bytes, snapshot_name, verify
 
-__all__ = ("verify_hash", "is_wrapped", "unwrap")
-
 _HASH_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
 _CHUNK_BYTES: Final = 1 << 20

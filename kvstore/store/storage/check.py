@@ -45,8 +45,6 @@ from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.snapshot import snapshots, verify
 from kvstore.store.storage.wal_scan import scan_log
 
-__all__ = ("DataDirProblem", "DataDirReport", "check_data_dir")
-
 _PROBLEMS_PER_TABLE_MAX: Final = 10
 """The maximum number of corrupt records reported per table. By then the file is clearly bad."""
 

@@ -12,8 +12,6 @@ from typing import Final
 
 import google_crc32c
 
-__all__ = ("CRC_BYTES", "RESIDUE", "append_checksum", "table_seed", "crc_reset_bytes")
-
 CRC_BYTES: Final = 4
 RESIDUE: Final = 0x48674BC7
 """The CRC-32C of any data followed by its own little-endian CRC-32C."""

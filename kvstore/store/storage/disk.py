@@ -34,8 +34,6 @@ from kvstore.store.storage.limits import (
     THROTTLED_WRITE_BYTES,
 )
 
-__all__ = ("Disk", "File", "ThrottledDisk", "ThrottledFile", "OsDisk", "OsFile", "make_directory")
-
 _NOT_WRITABLE: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 """Errors from syncing a directory in which this process cannot have created anything."""
 

@@ -12,25 +12,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-__all__ = (
-    "REPLACE",
-    "REPLACE_MEMBER",
-    "CopyCanceledError",
-    "DirectoryLockedError",
-    "DiskError",
-    "EtcdDirectoryError",
-    "SnapshotCorruptError",
-    "StorageError",
-    "StoreCorruptError",
-    "StoreFailedError",
-    "StoreFullError",
-    "IncompatibleEngineError",
-    "IncompatibleStoreError",
-    "WalCorruptError",
-    "WalExistsError",
-    "WalMissingError",
-)
-
 REPLACE = (
     "Replace this member: run `kvstore member replace ID` on the host of a healthy member "
     "(`kvstore member list` shows the ID), then follow its instructions on this host."

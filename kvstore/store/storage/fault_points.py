@@ -8,8 +8,6 @@ from pathlib import Path
 from kvstore.base import faults
 from kvstore.store.storage.errors import DiskError, StoreFailedError, StoreFullError
 
-__all__ = ("disk_point", "store_point")
-
 
 def disk_point(name: str, path: Path | str) -> None:
     """Passes a WAL or snapshot fault point. Raises DiskError if a fault is injected."""

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Event
 
-__all__ = ("ChunkThrottle", "sleep_after")
-
 
 @contextmanager
 def sleep_after(canceled: Event) -> Iterator[None]:

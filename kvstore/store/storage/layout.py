@@ -33,8 +33,6 @@ from kvstore.store.storage.disk import Disk, make_directory
 from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
 
-__all__ = ("DirectoryLock", "Layout", "StoreMark", "StoreTrust", "boot_id")
-
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 

@@ -4,29 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "PREALLOCATE_BYTES_MAX",
-    "PREALLOCATE_BYTES_MIN",
-    "COPY_CHUNK_BYTES",
-    "COPY_PIPE_BYTES",
-    "ENTRIES_RECORD_BYTES",
-    "THROTTLED_FREE_BYTES",
-    "THROTTLED_READ_BYTES",
-    "THROTTLED_WRITE_BYTES",
-    "KEY_BYTES_MAX",
-    "MAP_BYTES_MIN",
-    "MAP_QUOTA_FACTOR",
-    "READERS_MAX",
-    "RECORD_BYTES_MAX",
-    "SECTOR_BYTES",
-    "SEGMENT_BYTES",
-    "SIZE_MARK_BYTES",
-    "SNAPSHOT_CHUNK_BYTES",
-    "SNAPSHOT_CHUNK_BYTES_MAX",
-    "SNAPSHOT_SYNC_BYTES",
-    "SPARE_TXNS",
-)
-
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes atomically. Every WAL batch starts on a sector boundary."""
 

@@ -18,8 +18,6 @@ import lmdb
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError
 
-__all__ = ("engine_name", "engine_version", "open_file", "check_engine", "table_name")
-
 _ENGINES: Final = {1: "LMDB 0.9", 2: "a development version of LMDB", 3: "LMDB 1.0"}
 """The engine for each file format version."""
 

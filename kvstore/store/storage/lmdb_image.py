@@ -16,8 +16,6 @@ from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_txn import Fail
 
-__all__ = ("LmdbImage", "read_all")
-
 
 class LmdbImage:
     """A copy of the store that is read in chunks."""

@@ -41,8 +41,6 @@ from kvstore.store.storage.lmdb_txn import LmdbLongTxn, LmdbReadTxn, LmdbTable, 
 from kvstore.store.storage.page_cache import WriteBack
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
-__all__ = ("LmdbStore", "truncation_error", "tail_name", "Preallocator")
-
 _CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,

@@ -22,8 +22,6 @@ from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 from kvstore.store.storage.long_keys import LongKeys, pointer_of
 
-__all__ = ("LmdbLongTxn", "LmdbReadTxn", "LmdbTable", "LmdbWriteTxn")
-
 _extend: Final = google_crc32c.extend
 _PAYLOAD_END: Final = -CRC_BYTES
 _LONG_KEYS_BYTES: Final = 64 * 1024

@@ -26,8 +26,6 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 
-__all__ = ("ID_BYTES", "NODES", "LongKeyEngine", "LongKeys", "pointer_of")
-
 ID_BYTES: Final = 8
 NODES: Final = b"\0"
 _ROOT: Final = b""

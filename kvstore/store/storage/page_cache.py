@@ -24,8 +24,6 @@ from typing import Any, Final
 
 from kvstore.store.storage.layout import boot_id
 
-__all__ = ("WriteBack", "cache_id")
-
 _SYS: Final = Path("/sys")
 
 _STATX: Final = struct.Struct("=I28xQ40xqI44xIIQ104x")

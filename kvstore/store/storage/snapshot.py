@@ -36,28 +36,6 @@ from kvstore.store.storage.limits import (
 from kvstore.store.storage.store import EngineInfo, ReadTxn, Store
 from raft.types import ConfState
 
-__all__ = (
-    "FORMAT",
-    "NewestSnapshot",
-    "SnapshotHeader",
-    "SnapshotReceiver",
-    "SnapshotWriter",
-    "content_bytes",
-    "quick_check",
-    "extract_to",
-    "image",
-    "newest_valid",
-    "prune",
-    "raw_chunks",
-    "read_header",
-    "check_free_space",
-    "remove_unfinished",
-    "snapshot_name",
-    "snapshots",
-    "verify",
-    "write_snapshot",
-)
-
 FORMAT: Final = 1
 _MAGIC: Final = b"KVSNAP\r\n"
 _FRAME: Final = struct.Struct(">BII")

@@ -17,8 +17,6 @@ from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
 from kvstore.store.storage.io_throttle import ChunkThrottle
 from kvstore.store.storage.limits import THROTTLED_READ_BYTES
 
-__all__ = ("Image", "SnapshotStream")
-
 
 class Image(Protocol):
     """A copy of the store that is read in chunks."""

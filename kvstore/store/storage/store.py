@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-__all__ = ("EngineInfo", "ReadTxn", "Store", "TableSpec", "WriteTxn")
-
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:

@@ -34,27 +34,6 @@ from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX, SECTOR_BYTES, SEGMENT_BYTES
 from raft.types import HardState
 
-__all__ = (
-    "BATCH_MAGIC",
-    "HEAD",
-    "HEADER_BYTES",
-    "RECORD",
-    "RECORD_OVERHEAD_BYTES",
-    "ZERO_SECTOR",
-    "BatchHead",
-    "RecordKind",
-    "SegmentHeader",
-    "build_batch",
-    "build_record",
-    "count_zero_sectors",
-    "decode_header",
-    "encode_header",
-    "padded",
-    "parse_name",
-    "read_head",
-    "segment_name",
-)
-
 FORMAT: Final = 1
 HEADER_BYTES: Final = SECTOR_BYTES
 HEADER_MAGIC: Final = b"KVSWAL\r\n"

@@ -15,8 +15,6 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, NamedTuple
 
-__all__ = ("MARK_BYTES", "LogIndex", "RecordMark")
-
 MARK_BYTES: Final = 64 * 1024
 
 

@@ -18,8 +18,6 @@ from kvstore.store.storage.wal_format import HEAD, RECORD, RecordKind, padded, r
 from kvstore.store.storage.wal_index import MARK_BYTES, LogIndex, RecordMark
 from raft.types import Entry
 
-__all__ = ("LogReader", "decode_entries")
-
 _extend = google_crc32c.extend
 _READ_BYTES: Final = 256 * 1024
 _CRC_BYTES: Final = 4

@@ -63,8 +63,6 @@ from kvstore.store.storage.wal_segments import (
 from raft.terms import Terms
 from raft.types import Entry, EntryKind, Filed, HardState
 
-__all__ = ("Scan", "TornTail", "WalIdentity", "scan_log", "Replay")
-
 _extend = google_crc32c.extend
 _ZERO_CHUNK: Final = bytes(1024**2)
 

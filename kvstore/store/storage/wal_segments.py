@@ -17,8 +17,6 @@ from kvstore.store.storage.wal_format import (
 )
 from kvstore.store.storage.wal_index import RecordMark
 
-__all__ = ("SegmentInfo", "first_record", "headers_suffice", "segments_of")
-
 
 class SegmentInfo(NamedTuple):
     """A live segment."""

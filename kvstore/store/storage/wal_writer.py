@@ -28,8 +28,6 @@ from kvstore.store.storage.wal_format import (
 from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_segments import SegmentInfo
 
-__all__ = ("SegmentWriter",)
-
 _ZERO_CHUNK: Final = bytes(1024**2)
 
 

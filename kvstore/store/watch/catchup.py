@@ -26,8 +26,6 @@ from kvstore.store.watch.history import History, HistoryView, KeyChange
 from kvstore.store.watch.index import WatchedRange, WatcherIndex
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
-__all__ = ("CatchUp", "ResponseEncoder")
-
 _Steps: TypeAlias = Generator[None, None, None]
 
 

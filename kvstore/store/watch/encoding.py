@@ -14,19 +14,6 @@ from typing import Final, NamedTuple
 from kvstore.store.watch.history import DELETE
 from kvstore.store.watch.limits import LAZY_BYTES
 
-__all__ = (
-    "LazyMessage",
-    "EncodedResponse",
-    "canceled",
-    "compacted",
-    "created",
-    "event_field",
-    "event_responses",
-    "progress",
-    "rejected",
-    "watch_id_field",
-)
-
 _U64: Final = (1 << 64) - 1
 
 # Tags of WatchResponse: field number << 3 | wire type.

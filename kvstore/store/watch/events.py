@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from kvstore.store.watch.encoding import event_field
 from kvstore.store.watch.history import DELETE, History, HistoryView, KeyChange
 
-__all__ = ("PreviousValues", "SharedEvent")
-
 
 class PreviousValues:
     """Looks up previous values, opening a view of the store on first use."""

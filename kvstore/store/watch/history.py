@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-__all__ = ("DELETE", "PUT", "KeyChange", "History", "HistoryView")
-
 PUT: Final = 0
 DELETE: Final = 1
 

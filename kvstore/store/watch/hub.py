@@ -32,8 +32,6 @@ from kvstore.store.watch.index import WatchedRange, WatcherIndex
 from kvstore.store.watch.stream import WatchStream
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
-__all__ = ("WatchHub",)
-
 
 class WatchHub:
     """All watch streams of one member."""

@@ -13,8 +13,6 @@ from collections.abc import Callable, Collection
 from kvstore.store.watch.ranges import RangeTree
 from kvstore.store.watch.watcher import Watcher
 
-__all__ = ("WatchedRange", "WatcherIndex")
-
 
 class WatchedRange:
     """A key range and its watchers."""

@@ -7,26 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "MESSAGES_QUEUED_MAX",
-    "BUFFERED_BYTES_MAX",
-    "BUFFERED_RESPONSES_MAX",
-    "BUFFERED_TOTAL_BYTES_MAX",
-    "LAZY_BYTES",
-    "LIVE_CHANGES_MAX",
-    "CHUNK_BYTES",
-    "CHUNK_EVENTS",
-    "READING_PAUSED_AT",
-    "RESUME_AT_BYTES",
-    "RESUME_AT_RESPONSES",
-    "ROUND_CHANGES_MAX",
-    "ROUND_EVENTS_MAX",
-    "ROUND_REVISIONS_MAX",
-    "ROUND_WATCHERS_MAX",
-    "SLICE_STEPS",
-    "WATCHERS_PER_STREAM_MAX",
-)
-
 BUFFERED_RESPONSES_MAX: Final = 128
 """The number of queued responses per stream at which its watchers fall behind, as in etcd."""
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-__all__ = ("RangeTree",)
-
 T = TypeVar("T")
 
 _PRIORITIES: Final = 1 << 30

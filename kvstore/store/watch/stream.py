@@ -20,7 +20,6 @@ from kvstore.store.watch.watcher import Watcher, WatcherState
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 
-__all__ = ("WatchStream",)
 
 # etcd's cancel reasons, which clients display.
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"

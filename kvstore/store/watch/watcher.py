@@ -23,8 +23,6 @@ from kvstore.store.watch.encoding import EncodedResponse, watch_id_field
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest
 
-__all__ = ("ResponseQueue", "WatcherState", "Watcher")
-
 
 class WatcherState(IntEnum):
     """The state of a watcher, which determines the source of its next event."""

@@ -16,8 +16,6 @@ from kvstore.cli.service_output.times import whole_seconds
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import SelfPreservationState, ServiceName, Settings
 
-__all__ = ("namespace", "self_preservation", "settings")
-
 
 @service.group(
     cls=ClientGroup,

@@ -34,8 +34,6 @@ from kvstore.client.registry.values import (
     to_json,
 )
 
-__all__ = ("deregister", "drain", "status")
-
 _wait_option = click.option(
     "--wait",
     type=DURATION,

@@ -9,8 +9,6 @@ import click
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ClientGroup
 
-__all__ = ("service",)
-
 _MODULES = ("query", "change", "admin", "register", "watch", "top", "on_change", "importing")
 """The submodules that register commands when imported, with the quickest to import first."""
 

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.extensions.zookeeper.importer.client import Ensemble, ZooKeeperCredentials
 
-__all__ = ("import_",)
 
 _CONSUL_VARIABLES: Mapping[str, str] = {
     "source_token": "CONSUL_HTTP_TOKEN",

@@ -20,8 +20,6 @@ from kvstore.cli.options import DURATION, RenamedOption, ServiceCommand
 from kvstore.cli.service_output.arguments import caller_options, namespace_option, selection
 from kvstore.client.registry.values import Health
 
-__all__ = ("on_change",)
-
 _COMMAND = "kvstore.cli.on-change"
 
 

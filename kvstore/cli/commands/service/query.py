@@ -32,8 +32,6 @@ from kvstore.client.registry import operations
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 
-__all__ = ("explain", "get", "history", "list_")
-
 _DEFAULT_EVENTS = 100
 """Default number of events that `history` shows."""
 _EVENTS_MAX = 10_000

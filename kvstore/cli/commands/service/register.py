@@ -28,8 +28,6 @@ from kvstore.client.registry.values import Check, Instance, to_json
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.fields import FIELDS, Kind
 
-__all__ = ("register",)
-
 _ONE_SHOT_TTL_S = 86_400
 """Default TTL for an instance that gets no heartbeats: one day."""
 _HEARTBEAT_TTL_S = 10

@@ -25,7 +25,6 @@ from kvstore.client.registry.values import Health, Selection
 if TYPE_CHECKING:
     from kvstore.client.registry.blocking import RegistryWatch
 
-__all__ = ("top",)
 
 _REDRAW_S = 0.1
 """Minimum interval between redraws."""

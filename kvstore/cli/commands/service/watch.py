@@ -24,8 +24,6 @@ from kvstore.cli.service_output.times import format_time
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName, Reason
 
-__all__ = ("Line", "lines", "watch")
-
 _GAP = Reason("gone", "removed while the watch was interrupted; see `history` for the cause")
 
 

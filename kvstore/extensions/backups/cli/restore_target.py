@@ -18,7 +18,6 @@ from kvstore.extensions.backups.manifest import Manifest
 if TYPE_CHECKING:
     from kvstore.server.backups import Target
 
-__all__ = ("read_backup", "target_of", "target_options")
 
 T = TypeVar("T")
 _Command = TypeVar("_Command", bound=Callable[..., Any])

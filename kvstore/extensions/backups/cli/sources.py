@@ -24,14 +24,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.extensions.backups.destination import Destination
 
-__all__ = (
-    "BackupSource",
-    "backup_errors",
-    "backup_options",
-    "format_time",
-    "source_options",
-    "warn",
-)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _KEY_FLAG = "encryption-key-file"

@@ -12,8 +12,6 @@ from kvstore.agent.config import ConfigError
 from kvstore.base.hcl import parse_hcl
 from kvstore.base.strict_yaml import decode_text, parse_json
 
-__all__ = ("Definition", "Definitions", "objects_of", "parse_definitions", "read_definitions")
-
 _SUFFIXES: Final = (".json", ".hcl")
 
 

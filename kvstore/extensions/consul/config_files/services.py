@@ -27,8 +27,6 @@ from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.spec import CommandProbe, validate
 from kvstore.model.instances import check as check_instance
 
-__all__ = ("services_of",)
-
 _SCRIPT_TIMEOUT_S: Final = 30.0
 """Consul's default timeout for script checks."""
 _IGNORED_SERVICE_FIELDS: Final = {

@@ -29,8 +29,6 @@ from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 
-__all__ = ("RemoteAnswerBuilder",)
-
 _SERVICES: Final = frozenset((NameKind.SERVICE, NameKind.PORT, NameKind.PROTOCOL))
 
 

@@ -28,8 +28,6 @@ from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.node import Node
 
-__all__ = ("PreparedQueries",)
-
 
 class PreparedQueries:
     """One member's copy of the prepared queries. The caller must start `run`."""

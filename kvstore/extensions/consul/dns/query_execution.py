@@ -18,8 +18,6 @@ from kvstore.extensions.consul.model.prepared_queries import (
 from kvstore.extensions.consul.model.services import consul_data, node_of, service_of
 from kvstore.model.instances import Instance, consul_status
 
-__all__ = ("NODE_META", "Checks", "QueryExecution")
-
 NODE_META: Final = "node_meta"
 """The key in a remote instance's `extra` that holds the metadata of its node."""
 

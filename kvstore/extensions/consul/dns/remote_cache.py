@@ -44,15 +44,6 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import WEIGHT_MAX
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "RemoteDependency",
-    "RemoteQueryResult",
-    "RemoteService",
-    "RemoteCache",
-    "read_query_result",
-    "read_instances",
-)
-
 T = TypeVar("T")
 _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)

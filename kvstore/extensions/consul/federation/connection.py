@@ -16,8 +16,6 @@ from kvstore.extensions.consul.federation.response_parser import (
     ResponseParser,
 )
 
-__all__ = ("Connection",)
-
 
 class Connection(asyncio.Protocol):
     """A client connection. Call `send`, then `head`, then `read_chunk` until it returns b"". All

@@ -14,8 +14,6 @@ from typing import Final
 
 from kvstore.security.settings import TlsSettings
 
-__all__ = ("TlsContextLoader", "UnusableFileError", "read_token")
-
 _CA_FLAG: Final = "remote-datacenter-ca-file"
 _TOKEN_FLAG: Final = "remote-datacenter-token-file"
 _TOKEN_BYTES_MAX: Final = 16 * 1024

@@ -14,8 +14,6 @@ from kvstore.extensions.consul.federation.limits import MEASURE_INTERVAL_S
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
 
-__all__ = ("Datacenters",)
-
 
 class Datacenters(Collector):
     """All configured remote datacenters. Call `open` at startup and `close` at shutdown. Requests

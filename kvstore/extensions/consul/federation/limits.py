@@ -4,20 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "PROBE_INTERVAL_S",
-    "BUFFER_BYTES",
-    "CONNECT_TIMEOUT_S",
-    "HEAD_BYTES_MAX",
-    "IDLE_CONNECTIONS_MAX",
-    "IDLE_S",
-    "MEASURE_INTERVAL_S",
-    "MEASURE_TIMEOUT_S",
-    "RESPONSE_TIMEOUT_S",
-    "READ_TIMEOUT_S",
-    "REQUESTS_MAX",
-)
-
 CONNECT_TIMEOUT_S: Final = 1.5
 """Connect timeout, including the TLS handshake."""
 RESPONSE_TIMEOUT_S: Final = 30.0

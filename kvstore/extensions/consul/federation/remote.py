@@ -30,8 +30,6 @@ from kvstore.extensions.consul.federation.limits import (
 )
 from kvstore.security.handshake_errors import describe_error
 
-__all__ = ("RemoteDatacenter", "DatacenterUnreachableError")
-
 _LOG = logging.getLogger(__name__)
 _SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 _FAILOVER_STATUSES: Final = frozenset((502, 503, 504))

@@ -14,7 +14,6 @@ from kvstore.extensions.consul.federation.limits import HEAD_BYTES_MAX
 if TYPE_CHECKING:
     import h11
 
-__all__ = ("BadResponseError", "ResponseHead", "ResponseParser")
 
 _HTTP_PREFIX: Final = b"HTTP/1."
 _NO_BODY: Final = (204, 304)

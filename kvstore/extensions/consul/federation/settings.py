@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-__all__ = ("NEAREST", "DatacentersSettings")
-
 NEAREST: Final = "nearest"
 """Failover value that selects all remote datacenters, ordered by round-trip time."""
 

@@ -18,8 +18,6 @@ from kvstore.extensions.consul.model.services import instance_of, status_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import ValidationError
 
-__all__ = ("ConsulSource",)
-
 _CATALOG: Final = "/v1/catalog/services"
 _CHECKS: Final = "/v1/health/state/any"
 _INDEX: Final = "X-Consul-Index"

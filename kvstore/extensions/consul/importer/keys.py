@@ -22,8 +22,6 @@ from kvstore.extensions.consul.model.keys import (
     note_of,
 )
 
-__all__ = ("KeyCopyResult", "copy_keys")
-
 _NOT_FOUND: Final = 404
 
 

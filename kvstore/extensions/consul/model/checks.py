@@ -22,8 +22,6 @@ from kvstore.model.checks.spec import (
     validate,
 )
 
-__all__ = ("DEFAULT_HEADERS", "DEFAULT_TIMEOUT_S", "check_from_consul")
-
 DEFAULT_TIMEOUT_S: Final = 10.0
 DEFAULT_HEADERS: Final[Mapping[str, str]] = {
     "Accept": "text/plain, text/*, */*",

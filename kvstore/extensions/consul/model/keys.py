@@ -34,28 +34,6 @@ from uuid import UUID
 
 from kvstore.base.go_values import json_object
 
-__all__ = (
-    "DELETE",
-    "EVENTS",
-    "LOCKS",
-    "NOTES",
-    "PENDING",
-    "QUERIES",
-    "RELEASE",
-    "ROOT",
-    "SESSIONS",
-    "ConsulEntry",
-    "StoredEntry",
-    "StoredValue",
-    "Session",
-    "assemble_entry",
-    "lease_of",
-    "new_id",
-    "note_of",
-    "prefix_end",
-    "key_text",
-)
-
 # ---- keys ----------------------------------------------------------------------------------------
 
 

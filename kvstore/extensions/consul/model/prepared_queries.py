@@ -15,21 +15,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.model.names import ValidationError
 
-__all__ = (
-    "QUERIES",
-    "QUERIES_END",
-    "CLIENT_NODE_ALIASES",
-    "MalformedQueryError",
-    "Query",
-    "QuerySelector",
-    "find_query",
-    "render_template",
-    "read_query",
-    "stored_query",
-    "failover_order",
-    "ttl_s_of",
-)
-
 T = TypeVar("T")
 
 QUERIES: Final = b"/kvstore/consul/queries/"

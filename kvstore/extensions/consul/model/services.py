@@ -31,23 +31,6 @@ from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 
-__all__ = (
-    "AGENT_MANAGED",
-    "KEY",
-    "MAINTENANCE_FIELDS",
-    "instance_id",
-    "instance_of",
-    "is_agent_managed",
-    "consul_data",
-    "node_address_of",
-    "node_of",
-    "service_id_of",
-    "service_name_of",
-    "service_of",
-    "status_of",
-    "tags_of",
-)
-
 T = TypeVar("T")
 
 KEY: Final = "consul"

@@ -47,8 +47,6 @@ from kvstore.client.registry import operations
 from kvstore.errors import Code
 from kvstore.security.certificates import make_request, new_key, private_pem, write_atomic_many
 
-__all__ = ("CertificateInfo", "Identity", "IdentityFiles", "IdentityDeniedError")
-
 _LOG = logging.getLogger(__name__)
 _FINAL: Final = frozenset(
     {

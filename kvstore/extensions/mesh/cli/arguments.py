@@ -14,15 +14,6 @@ from kvstore.cli.options import ClientCommand
 from kvstore.cli.service_output.arguments import candidates
 from kvstore.client.mesh import KINDS, Name
 
-__all__ = (
-    "YamlCommand",
-    "complete_words",
-    "files_option",
-    "parse_names",
-    "read_files",
-    "parse_time_s",
-)
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _READ_BYTES_PER_S: Final = 20_000

@@ -9,8 +9,6 @@ from typing import Any, Final
 from kvstore.cli.go_format import is_repeated
 from kvstore.extensions.mesh.status.summary import with_status
 
-__all__ = ("resources_json", "message_to_dict", "yaml_text")
-
 _JSON_FIELDS: Final = ("before", "after")
 """Fields that contain JSON, or are empty."""
 

@@ -11,8 +11,6 @@ import click
 from kvstore.cli.exits import bad_args
 from kvstore.client.mesh import Request
 
-__all__ = ("request_of", "request_options")
-
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 _OPTIONS: Final = (

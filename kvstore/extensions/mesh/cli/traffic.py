@@ -11,8 +11,6 @@ from kvstore.cli.service_output.columns import BOLD, DIM, Cell, Style, columns
 from kvstore.cli.service_output.views import GREEN, RED, YELLOW, TableView
 from kvstore.extensions.mesh.traffic_stats import TrafficEdge, failed_share, short_host
 
-__all__ = ("SortState", "render_frame", "handle_key", "table")
-
 # ---- tables -------------------------------------------------------------------------------------
 
 

@@ -11,23 +11,6 @@ from kvstore.cli.service_output.views import CYAN, GREEN, MAGENTA, RED, YELLOW, 
 from kvstore.extensions.mesh.status.summary import summarize
 from kvstore.pb import mesh_pb2 as pb
 
-__all__ = (
-    "explanation_notes",
-    "lint_summary",
-    "applied",
-    "deleted",
-    "resource_table",
-    "findings",
-    "shadowed",
-    "outcomes",
-    "format_problem",
-    "problems",
-    "status_problems",
-    "title",
-    "warnings",
-    "routes",
-)
-
 _OUTCOMES: Final = {
     pb.CREATED: ("created", GREEN),
     pb.CHANGED: ("changed", CYAN),

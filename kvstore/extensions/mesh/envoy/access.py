@@ -54,16 +54,6 @@ from kvstore.extensions.mesh.precedence import (
 from kvstore.extensions.mesh.settings import Authorizer
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "InboundPolicies",
-    "NORMALIZE_PATHS",
-    "DRY_RUN_PREFIX",
-    "RbacRules",
-    "connection_rules",
-    "matches_on_paths",
-    "rules_of",
-)
-
 _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}
 """The actions in evaluation order."""
 _REQUEST: Final = "request."

@@ -44,14 +44,6 @@ from kvstore.extensions.mesh.envoy.names import ClusterName, by_grpc
 from kvstore.extensions.mesh.envoy.principals import every, none_of
 from kvstore.extensions.mesh.settings import Authorizer, HttpAuthorizer
 
-__all__ = (
-    "NOT_CHECKED",
-    "ExternalCheck",
-    "network_authz_filters",
-    "http_authz_filters",
-    "unchecked",
-)
-
 _PREFIX: Final = "asked_"
 _MATCHED_RULE_KEY: Final = f"{_PREFIX}shadow_effective_policy_id"
 """The metadata key under which the RBAC filter records the matching rule."""

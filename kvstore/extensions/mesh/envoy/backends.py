@@ -38,20 +38,6 @@ from kvstore.extensions.mesh.workloads import identity_of
 from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "SOCKET_FILE",
-    "Backend",
-    "Outline",
-    "Port",
-    "backend_of",
-    "foreign_backend",
-    "for_gateway",
-    "is_address",
-    "outline_of",
-    "port_of",
-    "slice_port",
-)
-
 SOCKET_FILE: Final = "unix://"
 """The prefix of a Unix socket address."""
 

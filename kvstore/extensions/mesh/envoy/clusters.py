@@ -47,8 +47,6 @@ from kvstore.extensions.mesh.traffic import (
     TrafficPolicy,
 )
 
-__all__ = ("inbound_cluster", "key_cluster", "outbound_cluster", "passthrough_cluster")
-
 _CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 _MUTUAL_TLS_MATCH: Final = struct(IN_MESH)
 _ANY: Final = struct({})

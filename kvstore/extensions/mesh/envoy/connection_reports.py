@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.limits import (
 )
 from kvstore.extensions.mesh.reauthorization import LOCATION_FIELD
 
-__all__ = ("connection_reports", "request_reports")
-
 _INTERVAL: Final = duration(int(STREAM_REPORT_INTERVAL_S * 1_000))
 _PERIODIC: Final = (AccessLogType.DownstreamPeriodic, AccessLogType.TcpPeriodic)
 _CONNECTION: Final = {

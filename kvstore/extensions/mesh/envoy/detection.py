@@ -33,19 +33,6 @@ from kvstore.extensions.mesh.registry_entries import Resolution
 from kvstore.extensions.mesh.routing import Destination, Target, weighted_targets
 from kvstore.extensions.mesh.traffic import ClientTlsMode
 
-__all__ = (
-    "Detection",
-    "detection_at",
-    "detection_of",
-    "fallback_policies",
-    "originates_tls",
-    "outbound_obstacle",
-    "port_name",
-    "service_port",
-    "target_backends",
-    "token_obstacle",
-)
-
 
 class Detection(NamedTuple):
     """Protocol detection on one port."""

@@ -9,8 +9,6 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.precedence import egress_policy_of
 from kvstore.extensions.mesh.settings import MeshSettings
 
-__all__ = ("blocking_policy",)
-
 
 def blocking_policy(
     context: TranslationContext, host: Host | None = None

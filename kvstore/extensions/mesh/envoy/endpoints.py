@@ -52,21 +52,6 @@ from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
 from kvstore.model.routability import standby_rule
 
-__all__ = (
-    "IN_MESH",
-    "WEIGHT_SCALE",
-    "assignment",
-    "assignment_of",
-    "consecutive_priorities",
-    "distance",
-    "distributed",
-    "distribution_for",
-    "encoded",
-    "canonical_address",
-    "subset_of",
-    "label_distance",
-)
-
 IN_MESH: Final = {"tlsMode": "istio"}
 """The metadata of endpoints with an identity, unless a PeerAuthentication disables mutual TLS for
 them. Clusters select the transport socket by it."""

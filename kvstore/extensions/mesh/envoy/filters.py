@@ -53,19 +53,6 @@ from kvstore.extensions.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.extensions.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 
-__all__ = (
-    "DNS_CACHE",
-    "PATH_OPTIONS",
-    "grpc_web",
-    "http_filter",
-    "manager",
-    "on_demand",
-    "outbound_filters",
-    "passthrough_filter",
-    "request_log",
-    "tracing",
-)
-
 DNS_CACHE: Final = DnsCacheConfig(name="passthrough", dns_lookup_family=Cluster.V4_PREFERRED)
 """The DNS cache for hosts outside the mesh."""
 PATH_OPTIONS: Final[Mapping[PathNormalization, Mapping[str, Message]]] = {

@@ -25,8 +25,6 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from kvstore.extensions.mesh.envoy.access import RbacRules
 from kvstore.extensions.mesh.envoy.messages import packed
 
-__all__ = ("denies_all", "allowed_identities", "allows_unauthenticated", "may_match")
-
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
 """Builds the condition for a matcher on the caller's identity."""

@@ -38,8 +38,6 @@ from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL
 from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.routing import Target
 
-__all__ = ("HTTP_ALPN", "TCP_ALPN", "add_inspector", "announcement", "fallback_rules")
-
 HTTP_ALPN: Final = ("http/1.0", "http/1.1", "h2c")
 """The application protocols that the HTTP inspector reports."""
 TCP_ALPN: Final = "kvstore-tcp"

@@ -4,49 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "AGENT_RETRY_MS",
-    "AGENT_KEYS_MS",
-    "AGENT_MS",
-    "AHEAD_BUSY_CALLS",
-    "AHEAD_BUSY_MS",
-    "AHEAD_KEYS_MAX",
-    "AHEAD_MS",
-    "AHEAD_REPORT_BATCH",
-    "BASIS_CACHE_SIZE",
-    "BASIS_CACHE_NAMES_MAX",
-    "CALLS_MAX",
-    "CHAIN_CACHE_SIZE",
-    "CONNECT_TIMEOUT_MS",
-    "DETECTION_MS",
-    "DNS_REFRESH_MS",
-    "DRAIN_TIMEOUT_MS",
-    "EARLY_BYTES",
-    "ENDPOINT_CACHE_SIZE",
-    "GATEWAY_ADDRESSES_MAX",
-    "GATEWAY_HEADERS_MS",
-    "GATEWAY_HOST_CACHE_SIZE",
-    "GATEWAY_IDLE_MS",
-    "GREETING_MS",
-    "HANDSHAKE_MS",
-    "HEADERS_KIB",
-    "HEADERS_KIB_MAX",
-    "INBOUND_MAX",
-    "LABELS_MAX",
-    "RETRY_BUFFER_BYTES",
-    "KEY_CHECK_TIMEOUT_MS",
-    "KEY_BACKOFF_MS",
-    "KEY_TRIES",
-    "KEY_TRY_MS",
-    "MAINTENANCE_S",
-    "ON_DEMAND_MS",
-    "SERVICES_IN_A_STEP",
-    "PLAINTEXT_DETECTION_MS",
-    "SORTED_IN_A_STEP",
-    "TRUSTED_HOPS_MAX",
-    "UNLIMITED",
-)
-
 AGENT_KEYS_MS: Final = 60_000
 """How long Envoy caches an issuer's keys from its agent."""
 AGENT_RETRY_MS: Final = 5_000

@@ -88,18 +88,6 @@ from kvstore.extensions.mesh.precedence import (
 from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.routing import Destination, Target, weighted_targets
 
-__all__ = (
-    "TcpChainBuilder",
-    "after_providers",
-    "forward",
-    "inbound_listener",
-    "inbound_table",
-    "outbound_listener",
-    "proxy_listener",
-    "request_listener",
-    "stream_listener",
-)
-
 # ---- TCP and TLS connections ---------------------------------------------------------------------
 
 

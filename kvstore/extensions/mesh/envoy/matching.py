@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.routing import HttpMatch
 
 _WILDCARDS: Final = {"{*}": "[^/]+", "{**}": ".*"}
 
-__all__ = ("below", "header_match", "route_match", "text_match", "without_prefix")
-
 
 def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:
     """Builds a string matcher. `before` is prepended to exact and prefix values."""

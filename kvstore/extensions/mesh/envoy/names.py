@@ -25,30 +25,6 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.names import Host
 from kvstore.model.names import ValidationError
 
-__all__ = (
-    "CALL",
-    "DEFAULT_PORT",
-    "EDGE",
-    "GRPC",
-    "INBOUND",
-    "INTERNAL_CLUSTERS",
-    "KEY_FILTER",
-    "ORIGINAL",
-    "OUTBOUND",
-    "PASSTHROUGH",
-    "PROXY",
-    "REDIRECTED",
-    "ClusterName",
-    "ListenerName",
-    "by_grpc",
-    "flat",
-    "inbound_name",
-    "listener_name",
-    "port_number",
-    "stat_name",
-    "split_authority",
-)
-
 OUTBOUND: Final = "outbound"
 INBOUND: Final = "inbound"
 GRPC: Final = "grpc|"

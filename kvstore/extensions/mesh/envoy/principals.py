@@ -25,24 +25,6 @@ from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import number
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "TOKEN_FILTER",
-    "TOKEN_PAYLOAD",
-    "WITH_CERTIFICATE",
-    "account",
-    "account_like",
-    "claim",
-    "every",
-    "fields",
-    "namespace",
-    "network",
-    "none_of",
-    "one_of",
-    "peer",
-    "request_principal",
-    "trust_domain",
-)
-
 _SPIFFE: Final = "spiffe://"
 TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"
 TOKEN_PAYLOAD: Final = "payload"

@@ -43,20 +43,6 @@ from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, http_authz_
 from kvstore.extensions.mesh.envoy.messages import Message, packed, struct
 from kvstore.extensions.mesh.envoy.principals import TOKEN_FILTER
 
-__all__ = (
-    "add_external_checks",
-    "add_rules",
-    "add_tokens",
-    "authorizer_filter",
-    "authorizer_filters",
-    "composite_filter",
-    "disable_tokens",
-    "mark",
-    "rule_filters",
-    "set_action",
-    "token_filter",
-)
-
 _ORDER: Final = (Action.AUDIT, Action.DENY, Action.ALLOW)
 _NAMES: Final = {action: f"access.{action.lower()}" for action in _ORDER}
 """The filter names, by which a route configuration assigns rules to filters."""

@@ -9,11 +9,6 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.model import AnyDocument
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "ANY_ADDRESS", "ANY_HOST", "BuildResult", "Basis", "Reference", "Resource", "ResourceType",
-    "Workload", "resource",
-)  # fmt: skip
-
 _VERSION_BYTES: Final = 8
 
 

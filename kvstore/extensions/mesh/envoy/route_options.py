@@ -19,8 +19,6 @@ from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.extensions.mesh.routing import CorsPolicy, Fault, Retries
 
-__all__ = ("cors_policy", "http_fault", "retry_policy", "share")
-
 _HOST_ATTEMPTS: Final = 5
 """How many times Envoy reselects a host to find one that has not failed."""
 _PRIORITY_ATTEMPTS: Final = 2

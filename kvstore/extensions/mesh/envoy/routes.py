@@ -73,16 +73,6 @@ from kvstore.extensions.mesh.routing import (
 from kvstore.extensions.mesh.traffic import ConsistentHash
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "RouteBuilder",
-    "host_table",
-    "application_table",
-    "proxy_table",
-    "span_name",
-    "table",
-    "translate_web_calls",
-)
-
 
 def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
     """Builds a route configuration."""

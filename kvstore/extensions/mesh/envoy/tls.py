@@ -40,16 +40,6 @@ from kvstore.extensions.mesh.envoy.messages import boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 
-__all__ = (
-    "AUTHORITIES",
-    "downstream_mutual_tls",
-    "custom_tls",
-    "upstream_mutual_tls",
-    "agent_secret",
-    "named",
-    "plaintext",
-)
-
 AUTHORITIES: Final = "authorities"
 """The prefix of legacy SDS names for CA bundles."""
 

@@ -33,8 +33,6 @@ from kvstore.extensions.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.extensions.mesh.issuers import ISSUERS, KeyRequest
 from kvstore.model.names import ValidationError
 
-__all__ = ("KEYS", "KeyServer", "authentication")
-
 KEYS: Final = "keys"
 _PORTS: Final = {"http": 80, "https": 443}
 

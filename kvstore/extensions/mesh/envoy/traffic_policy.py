@@ -46,19 +46,6 @@ from kvstore.extensions.mesh.traffic import (
     Warmup,
 )
 
-__all__ = (
-    "downstream_protocol",
-    "balance",
-    "circuit_breakers",
-    "connection_options",
-    "error_statuses",
-    "hash_policy",
-    "http_options",
-    "is_http2",
-    "outlier_detection",
-    "panic_threshold",
-)
-
 HashPolicy = RouteAction.HashPolicy
 _POLICIES: Final = {
     Balance.LEAST_REQUEST: Cluster.LEAST_REQUEST,

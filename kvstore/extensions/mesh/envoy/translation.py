@@ -62,8 +62,6 @@ from kvstore.extensions.mesh.routing import HttpMatch, StreamMatch
 from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
-__all__ = ("CallerTraits", "Translation", "traits_of")
-
 _NOTHING: Final = BuildResult(None)
 _IRRELEVANT: Final = {
     "calls": (),

@@ -49,15 +49,6 @@ from kvstore.extensions.mesh.envoy.traffic_policy import circuit_breakers
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.traffic import ConnectionPool
 
-__all__ = (
-    "addressed",
-    "call_cluster",
-    "inward",
-    "original_cluster",
-    "redirected_listener",
-    "unbound",
-)
-
 _NOWHERE: Final = "nowhere"
 """A nonexistent cluster, so that connections to it are closed."""
 

@@ -31,8 +31,6 @@ from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.names import ServiceName
 
-__all__ = ("Admission", "ConnectionAnalysis", "admission")
-
 _MUTUAL: Final = "mutual TLS"
 
 

@@ -30,19 +30,6 @@ from kvstore.extensions.mesh.traffic import (
     TrafficPolicy,
 )
 
-__all__ = (
-    "describe_stream_match",
-    "format_duration_ms",
-    "describe_actions",
-    "format_labels",
-    "format_percent",
-    "describe_http_match",
-    "describe_retries",
-    "describe_rule",
-    "describe_subject",
-    "describe_traffic_policy",
-)
-
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
 _MATCH_FORMATS: Final = {
     Match.EXACT: "is {}",

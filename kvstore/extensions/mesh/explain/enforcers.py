@@ -31,8 +31,6 @@ from kvstore.extensions.mesh.precedence import (
 from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
 
-__all__ = ("RequestCheck",)
-
 _NEEDS_CERTIFICATE: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL)
 _READS_CERTIFICATE: Final = (*_NEEDS_CERTIFICATE, ServerTlsMode.OPTIONAL_MUTUAL)
 

@@ -62,17 +62,6 @@ from kvstore.extensions.mesh.workloads import labels_of, service_view
 from kvstore.model.instances import ISSUERS, Instance, results_of
 from kvstore.model.names import ServiceName, ValidationError
 
-__all__ = (
-    "Explanation",
-    "at_gateways",
-    "explain",
-    "gateways_of",
-    "unusable_credentials",
-    "slice_findings",
-    "tokens",
-    "protocol",
-)
-
 _PORT: Final = re.compile(r"(.+):([0-9]{1,5})")
 
 

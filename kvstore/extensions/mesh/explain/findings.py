@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from kvstore.extensions.mesh.lint.warning import format_list
 
-__all__ = ("ExplainFinding", "by_instance")
-
 
 class ExplainFinding(NamedTuple):
     """One fact that affects a caller."""

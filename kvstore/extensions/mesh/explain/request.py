@@ -17,8 +17,6 @@ from kvstore.extensions.mesh.explain.rules import claim_values
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 from kvstore.model.names import ValidationError
 
-__all__ = ("Authentication", "Request", "authenticate", "normalized_path", "parse_claims")
-
 _CHARS_MAX: Final = 64 * 1024
 """Maximum combined size of a request's path, headers and claims."""
 _CLOCK_SKEW_S: Final = 60

@@ -26,8 +26,6 @@ from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.routability import routable
 
-__all__ = ("DestinationSummary", "RouteSummary", "missing", "summarize_routes")
-
 _NOT_HTTP: Final = "not HTTP"
 """The condition of the TCP fallback on a port with protocol detection."""
 

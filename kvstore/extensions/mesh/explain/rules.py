@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.access import (
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.model import Document
 
-__all__ = ("Attributes", "Truth", "claim_values", "evaluate", "matches", "missing_attributes")
-
 Truth: TypeAlias = bool | None
 
 _HTTP_ONLY: Final = "request."

@@ -30,8 +30,6 @@ from kvstore.extensions.mesh.path_normalization import PathNormalization, ambigu
 from kvstore.extensions.mesh.precedence import JwtRules
 from kvstore.extensions.mesh.settings import MeshSettings
 
-__all__ = ("Enforcer", "Outcome", "Verdict", "decide", "finding_of", "grouped")
-
 _Policy: TypeAlias = Document[AuthorizationPolicy]
 _FORBIDDEN: Final = 403
 

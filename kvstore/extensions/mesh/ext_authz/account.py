@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.quotas.local_allowance import LocalAllowance
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.call import Call
 
-__all__ = ("Account",)
-
 
 class Account:
     """One client's account. Its counters only increase; `persisted_passed` and `persisted_denied`

@@ -28,7 +28,6 @@ from kvstore.pb.authorization_pb2 import CheckRequest
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Authorizer",)
 
 _MALFORMED: Final = EtcdError(
     Code.INVALID_ARGUMENT, "kvstore: malformed authorization request from a gateway"

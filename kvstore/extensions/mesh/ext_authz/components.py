@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
 
-__all__ = ("QuotaComponents", "PlanIndexSync")
-
 
 class QuotaComponents:
     """The quota components of one member."""

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
 
-__all__ = ("GrantServer", "decode_request")
 
 _LOG = logging.getLogger(__name__)
 

@@ -4,27 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "AHEAD_MAX",
-    "AHEAD_SHARE",
-    "GRANT_TIMEOUT_S",
-    "FAIL_FAST_S",
-    "CLOSE_S",
-    "ELECTION_S",
-    "LATE_GRANT_S",
-    "LEADERLESS_S",
-    "GRANT_WAIT_S",
-    "RETRY_DELAY_S",
-    "GRANT_BATCH_SIZE",
-    "LOAD_BATCH_SIZE",
-    "SWEEP_S",
-    "USAGE_ATTEMPTS",
-    "USAGE_S",
-    "USAGE_SLICE",
-    "WAITING_MAX",
-    "WRITE_BATCH_SIZE",
-)
-
 AHEAD_MAX: Final = 100
 """Maximum requests per API key that a gateway thread may admit without waiting for a check."""
 AHEAD_SHARE: Final = 8

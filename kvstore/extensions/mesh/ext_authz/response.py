@@ -13,19 +13,6 @@ from kvstore.extensions.mesh.ext_authz.limits import AHEAD_MAX
 from kvstore.extensions.mesh.quotas.records import UNITS, Plan
 from kvstore.pb import authorization_pb2 as pb
 
-__all__ = (
-    "KEY_HEADER",
-    "UNLIMITED",
-    "ahead_metadata",
-    "denied",
-    "remaining_headers",
-    "limit_header",
-    "client_metadata",
-    "allowed",
-    "base_headers",
-    "unit_of",
-)
-
 KEY_HEADER: Final = "x-api-key"
 _OVERWRITE: Final = 2
 """The append action that overwrites existing headers of the same name."""

@@ -25,7 +25,6 @@ from kvstore.registry.service import RegistryService
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
 
-__all__ = ("QuotaCollector", "QuotaService")
 
 _LOG = logging.getLogger(__name__)
 

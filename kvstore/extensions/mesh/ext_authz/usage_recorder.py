@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
     from kvstore.store.node.node import Node
 
-__all__ = ("UsageRecorder",)
 
 _LOG = logging.getLogger(__name__)
 

@@ -55,8 +55,6 @@ from kvstore.extensions.mesh.routing import (
     VirtualService,
 )
 
-__all__ = ("Translated", "translated", "invalid_settings")
-
 _OF_REQUESTS: Final = (Kind.GRPC_ROUTE, Kind.HTTP_ROUTE)
 
 

@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import workload_entries_of
 from kvstore.model.names import ServiceName
 
-__all__ = ("backend_exists", "not_found_message")
-
 
 def backend_exists(
     policies: Policies, registered: Container[ServiceName], host: Host, namespace: str

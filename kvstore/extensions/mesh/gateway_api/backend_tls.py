@@ -23,8 +23,6 @@ from kvstore.extensions.mesh.gateway_api.values import (
 from kvstore.extensions.mesh.model import AnyDocument, Document, of_kind
 from kvstore.extensions.mesh.names import DocumentName
 
-__all__ = ("Encryption", "client_certificates_of", "encryption_of")
-
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
 """Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
 _CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))

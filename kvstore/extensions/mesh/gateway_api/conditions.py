@@ -9,14 +9,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = (
-    "ACCEPTED",
-    "CONFLICTED",
-    "PROGRAMMED",
-    "RESOLVED",
-    "ResourceCondition",
-)
-
 ACCEPTED: Final = "Accepted"
 """Whether the parent accepts the resource, or the gateway accepts the listener."""
 RESOLVED: Final = "ResolvedRefs"

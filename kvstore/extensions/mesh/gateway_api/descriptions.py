@@ -14,8 +14,6 @@ from kvstore.extensions.mesh.gateway_api.values import (
 )
 from kvstore.extensions.mesh.model import Kind
 
-__all__ = ("AnySpec", "failure_of", "subject_of")
-
 AnySpec: TypeAlias = (
     KubernetesGateway | Route | ListenerSet | GatewayClass | ReferenceGrant | BackendTlsPolicy
 )

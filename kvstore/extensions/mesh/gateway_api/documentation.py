@@ -15,8 +15,6 @@ from kvstore.extensions.mesh.documentation import limitations, table_row, tables
 from kvstore.extensions.mesh.gateway_api.features import FEATURES
 from kvstore.extensions.mesh.gateway_api.schema import KINDS, SCHEMA
 
-__all__ = ("main", "markdown")
-
 _INTRODUCTION: Final = """\
 # Gateway API reference
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ("FEATURES", "Feature")
-
 
 class Feature(NamedTuple):
     """A feature of the specification."""

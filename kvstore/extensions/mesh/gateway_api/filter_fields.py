@@ -46,8 +46,6 @@ from kvstore.extensions.mesh.schema.scalars import (
     one_line,
 )
 
-__all__ = ("BACKEND", "GRPC_FILTERS", "HTTP_FILTERS", "Filters", "combine_filters")
-
 
 class Filters(NamedTuple):
     """The combined filters of a rule."""

@@ -38,8 +38,6 @@ from kvstore.extensions.mesh.schema.fields import (
 )
 from kvstore.extensions.mesh.schema.scalars import LABELS, PORT, TEXT, choice
 
-__all__ = ("CA_REFERENCE", "KUBERNETES_GATEWAY", "LISTENER_SET", "namespaces_message")
-
 # ---- selector fields ----------------------------------------------------------------------------
 # Schema of the namespace selectors for routes and ListenerSets.
 

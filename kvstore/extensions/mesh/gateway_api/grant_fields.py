@@ -33,8 +33,6 @@ from kvstore.extensions.mesh.schema.fields import (
 from kvstore.extensions.mesh.schema.scalars import NAMESPACE, TEXT, choice, one_line
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 
-__all__ = ("BACKEND_TLS_POLICY", "GATEWAY_CLASS", "REFERENCE_GRANT")
-
 _ANY_GROUP: Final = Scalar("string", lambda place, _: place.text())
 
 GATEWAY_CLASS: Final = Message(

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from kvstore.extensions.mesh.gateway_api.values import Grantee, ReferenceGrant, Referent
 from kvstore.extensions.mesh.model import AnyDocument, of_kind
 
-__all__ = ("Grants",)
-
 
 class Grants:
     """An index of all ReferenceGrants."""

@@ -34,8 +34,6 @@ from kvstore.extensions.mesh.gateway_api.values import (
 from kvstore.extensions.mesh.model import AnyDocument, Document, Kind, of_kind
 from kvstore.extensions.mesh.names import DocumentName
 
-__all__ = ("BoundListener", "ListenerIndex", "Unresolved")
-
 _ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
 
 

@@ -29,15 +29,6 @@ from kvstore.extensions.mesh.routing import (
     Target,
 )
 
-__all__ = (
-    "Attached",
-    "BackendValidator",
-    "connections_to",
-    "http_routes",
-    "no_route",
-    "restricted_to",
-)
-
 _INVALID_BACKEND: Final = b"this route has no valid backend\n"
 _INTERNAL_ERROR: Final = 500
 _UNAVAILABLE: Final = 503

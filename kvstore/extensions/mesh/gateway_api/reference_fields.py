@@ -19,22 +19,6 @@ from kvstore.extensions.mesh.schema.fields import (
 from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
-__all__ = (
-    "BACKEND_FIELDS",
-    "HOSTNAME",
-    "OBJECT_NAME",
-    "PARAMETERS",
-    "PARENT",
-    "PRECISE_HOSTNAME",
-    "STREAM_BACKEND",
-    "WEIGHT",
-    "backend",
-    "check_backend",
-    "hostname",
-    "parent",
-    "referent_fields",
-)
-
 _WEIGHT_MAX: Final = 1_000_000
 _ISTIO: Final = "networking.istio.io"
 _NO_HEADERS: Final = Headers()

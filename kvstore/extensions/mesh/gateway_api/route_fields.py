@@ -41,8 +41,6 @@ from kvstore.extensions.mesh.schema.scalars import (
     one_line,
 )
 
-__all__ = ("GRPC_ROUTE", "HTTP_ROUTE", "TCP_ROUTE", "TLS_ROUTE", "UDP_ROUTE")
-
 _PERSISTENCE: Final = "use a DestinationRule with loadBalancer.consistentHash.httpCookie"
 _DEFAULT_GATEWAYS: Final = "list the Gateways in parentRefs"
 

@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.gateway_api.values import GROUP
 from kvstore.extensions.mesh.model import Kind
 from kvstore.extensions.mesh.schema.fields import Message
 
-__all__ = ("KINDS", "SCHEMA", "VERSIONS", "parse_kind", "title_of")
-
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.KUBERNETES_GATEWAY: KUBERNETES_GATEWAY,
     Kind.HTTP_ROUTE: HTTP_ROUTE,

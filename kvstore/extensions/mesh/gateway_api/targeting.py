@@ -34,8 +34,6 @@ from kvstore.extensions.mesh.gateway_selection import serves
 from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.names import DocumentName, covers
 
-__all__ = ("TargetGateway", "target_gateways", "rules_at", "tokens_at", "tokens_by_host")
-
 PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
 _HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]
 """A Gateway's hostnames by port. `*` means all hosts on the port."""

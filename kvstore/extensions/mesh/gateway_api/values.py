@@ -22,33 +22,6 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, Target
 from kvstore.extensions.mesh.traffic import ClientTls
 
-__all__ = (
-    "GROUP",
-    "NAMESPACE_LABEL",
-    "NO_NAMESPACES",
-    "SAME",
-    "Backend",
-    "BackendTlsPolicy",
-    "ClientValidation",
-    "Expression",
-    "From",
-    "GatewayClass",
-    "Grantee",
-    "KubernetesGateway",
-    "Listener",
-    "ListenerSet",
-    "Listeners",
-    "MirrorTo",
-    "Namespace",
-    "Namespaces",
-    "Parent",
-    "RankedMatch",
-    "ReferenceGrant",
-    "Referent",
-    "Route",
-    "Rule",
-)
-
 GROUP: Final = "gateway.networking.k8s.io"
 """The API group of these resources."""
 NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"

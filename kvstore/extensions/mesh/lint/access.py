@@ -25,8 +25,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import authorization_policies_of
 from kvstore.model.names import ServiceName
 
-__all__ = ("check_access", "without_keys", "check_requests")
-
 _SecurityPolicy: TypeAlias = (
     PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy
 )

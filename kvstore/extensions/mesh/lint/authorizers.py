@@ -16,8 +16,6 @@ from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.protocols import sends_greeting
 
-__all__ = ("check_authorizers",)
-
 
 def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about authorizers."""

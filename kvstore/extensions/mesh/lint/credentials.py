@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
 from kvstore.extensions.mesh.policies import Policies
 
-__all__ = ("check_credentials",)
-
 
 def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields the warnings derived from the gateways' reports."""

@@ -15,8 +15,6 @@ from kvstore.extensions.mesh.registry_entries import KubernetesService
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints
 from kvstore.model.names import ServiceName
 
-__all__ = ("check_endpoint_slices",)
-
 _LABELS = "metadata.labels"
 
 

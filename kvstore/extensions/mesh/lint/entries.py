@@ -13,8 +13,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
 from kvstore.model.names import ServiceName
 
-__all__ = ("check_entries",)
-
 _UNIX_PREFIX = "unix:"
 
 

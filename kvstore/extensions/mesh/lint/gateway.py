@@ -28,13 +28,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import hosts_of
 from kvstore.extensions.mesh.routing import HttpMatch, VirtualService
 
-__all__ = (
-    "check_gateways",
-    "why_no_credentials",
-    "running_gateways",
-    "serving",
-)
-
 _SERVICE: Final = "gateway"
 """The service name under which gateways register."""
 

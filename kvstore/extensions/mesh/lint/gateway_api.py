@@ -25,8 +25,6 @@ from kvstore.extensions.mesh.precedence import (
 )
 from kvstore.extensions.mesh.routing import Destination, VirtualService
 
-__all__ = ("check_gateway_api",)
-
 
 def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about Gateway API resources."""

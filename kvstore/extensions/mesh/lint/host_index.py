@@ -18,8 +18,6 @@ from kvstore.extensions.mesh.slice_endpoints import as_endpoints
 from kvstore.extensions.mesh.workloads import ServiceView, Workload, service_ports
 from kvstore.model.names import ServiceName
 
-__all__ = ("HostDirectory", "KnownHost")
-
 
 class KnownHost(NamedTuple):
     """A host with its ports and instances."""

@@ -14,8 +14,6 @@ from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.extensions.mesh.precedence import destination_rule_of, virtual_service_of
 from kvstore.extensions.mesh.routing import Destination, HttpRoute, VirtualService, weighted_targets
 
-__all__ = ("check_routes",)
-
 _HTTP_FAILURE: Final = "requests get a 503"
 _MIRROR_FAILURE: Final = "requests are not mirrored"
 _SAFE: Final = ("GET", "HEAD", "OPTIONS")

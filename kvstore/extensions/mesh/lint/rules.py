@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.precedence import peer_authentication_of
 from kvstore.extensions.mesh.traffic import ClientTlsMode, DestinationRule, Distribution
 from kvstore.extensions.mesh.workloads import ServiceView, Workload
 
-__all__ = ("check_rules",)
-
 
 def check_rules(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about DestinationRules."""

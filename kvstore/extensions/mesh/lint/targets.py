@@ -15,8 +15,6 @@ from typing import Any, Final, TypeAlias
 from kvstore.extensions.mesh.gateway_api.values import Route
 from kvstore.extensions.mesh.model import AnyDocument, Kind, Remark
 
-__all__ = ("UNSUPPORTED_FIELDS", "UNSUPPORTED_KINDS", "ClientType", "unsupported")
-
 
 class ClientType(StrEnum):
     """A type of mesh client."""

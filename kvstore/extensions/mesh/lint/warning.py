@@ -12,8 +12,6 @@ from kvstore.extensions.mesh.model import AnyDocument
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.workloads import Workload
 
-__all__ = ("LintWarning", "format_list", "describe_label_values", "unknown_host")
-
 _LIST_ITEMS_MAX: Final = 8
 """Maximum number of names listed in a message. The rest are summarized as a count."""
 

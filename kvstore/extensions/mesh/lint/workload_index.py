@@ -12,8 +12,6 @@ from functools import cached_property
 from kvstore.extensions.mesh.common_types import Labels, matchable_labels, matches_labels
 from kvstore.extensions.mesh.workloads import Workload
 
-__all__ = ("WorkloadIndex",)
-
 
 class WorkloadIndex:
     """A set of workloads indexed by label."""

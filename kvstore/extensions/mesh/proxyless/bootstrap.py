@@ -12,8 +12,6 @@ from zlib import crc32
 from kvstore.extensions.mesh.envoy.names import INBOUND
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
 
-__all__ = ("PROVIDER", "CertificatePaths", "XdsServer", "bootstrap")
-
 PROVIDER: Final = "default"
 """The certificate provider instance that xDS resources refer to."""
 _REFRESH_S: Final = 60

@@ -26,8 +26,6 @@ from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.registry_entries import Resolution
 
-__all__ = ("InstanceClusterName", "find_by_name", "spread")
-
 _ONLY: Final = "only|"
 _PARTS: Final = 1_000_000
 """The approximate total weight of a route's clusters."""

@@ -105,15 +105,6 @@ from kvstore.extensions.mesh.traffic import (
     OutlierDetection,
 )
 
-__all__ = (
-    "server_transport",
-    "client_transport",
-    "grpc_cluster",
-    "routes_of",
-    "server_listener",
-    "target_listener",
-)
-
 _FAILING_PERCENT: Final = 85
 """The failure percentage within one interval at which an instance is ejected."""
 _RING_SIZE_MAX: Final = 4_096

@@ -11,8 +11,6 @@ from kvstore.extensions.mesh.quotas.limits import KEYS_MAX
 from kvstore.extensions.mesh.quotas.records import ApiKey, Client, Plan
 from kvstore.model.names import ValidationError
 
-__all__ = ("ClientChange", "PlanChange", "DesiredClient", "client_changes", "plan_changes")
-
 
 class DesiredClient(NamedTuple):
     """The desired state of a client."""

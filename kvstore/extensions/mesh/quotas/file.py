@@ -26,8 +26,6 @@ from kvstore.extensions.mesh.quotas.names import read_api_key, read_client_name,
 from kvstore.extensions.mesh.quotas.records import UNITS
 from kvstore.pb import gateway_pb2 as pb
 
-__all__ = ("KeyReader", "read_callers")
-
 KeyReader = Callable[[str, str], str]
 """Resolves a source (`file` or `env`) and a name to an API key. Raises `ValueError`."""
 _NOTHING: Final[dict[str, SourceNode]] = {}

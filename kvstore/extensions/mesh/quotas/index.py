@@ -16,8 +16,6 @@ from kvstore.extensions.mesh.quotas.names import (
 from kvstore.extensions.mesh.quotas.records import ApiKey, Client, Plan, decode_client, decode_plan
 from kvstore.model.names import ValidationError
 
-__all__ = ("PlanIndex", "Holder")
-
 
 class Holder(NamedTuple):
     """An API key and the client that owns it."""

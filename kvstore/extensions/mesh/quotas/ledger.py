@@ -23,8 +23,6 @@ from kvstore.extensions.mesh.quotas.limits import PERSISTED_WINDOW_MIN_MS, STEPS
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNITS, Limit
 from kvstore.model.times import milliseconds, rfc3339
 
-__all__ = ("Grant", "Ledger", "Starts")
-
 Starts = tuple[tuple[int, int], ...]
 """The windows that a grant counts toward, each as (length, start) in milliseconds."""
 

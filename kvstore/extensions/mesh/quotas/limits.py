@@ -4,19 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "CALLS_MAX",
-    "CLIENT_CHARS_MAX",
-    "KEYS_MAX",
-    "KEY_CHARS_MAX",
-    "KEY_CHARS_MIN",
-    "PERSISTED_WINDOW_MIN_MS",
-    "OVERLAP_MAX_MS",
-    "PLAN_SERVICES_MAX",
-    "STEPS",
-    "USAGE_DAYS",
-)
-
 CLIENT_CHARS_MAX: Final = 64
 KEYS_MAX: Final = 8
 """Maximum number of valid keys per client."""

@@ -6,8 +6,6 @@ from typing import Final
 
 from kvstore.extensions.mesh.quotas.ledger import Grant, Starts
 
-__all__ = ("RETRY_INTERVAL_S", "LocalAllowance")
-
 RETRY_INTERVAL_S: Final = 0.25
 """The retry interval for an exhausted quota, since other members may have returned unused
 requests."""

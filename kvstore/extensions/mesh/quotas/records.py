@@ -18,30 +18,6 @@ from kvstore.extensions.mesh.quotas.limits import CALLS_MAX, PLAN_SERVICES_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
 from kvstore.model.times import rfc3339
 
-__all__ = (
-    "ApiKey",
-    "Client",
-    "DAY_MS",
-    "HOUR_MS",
-    "Limit",
-    "MINUTE_MS",
-    "MONTH_MS",
-    "Plan",
-    "SECOND_MS",
-    "UNITS",
-    "client_json",
-    "counts_of",
-    "decode_client",
-    "decode_plan",
-    "encode_client",
-    "encode_plan",
-    "make_plan",
-    "plan_json",
-    "read_service",
-    "limits_of_message",
-    "usage_json",
-)
-
 SECOND_MS: Final = 1_000
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 3_600_000

@@ -52,16 +52,6 @@ from kvstore.extensions.mesh.schema.targets import EXCLUSIVE, TARGETS
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 from kvstore.model.names import ServiceName, check_label
 
-__all__ = (
-    "AUTHORIZATION_POLICY",
-    "PEER_AUTHENTICATION",
-    "REQUEST_AUTHENTICATION",
-    "pattern",
-    "port_number",
-    "resolve_trust_domain",
-    "resolve_principal",
-)
-
 # ---- identities ---------------------------------------------------------------------------------
 # Resolves `cluster.local` in principals to the mesh's trust domain.
 #

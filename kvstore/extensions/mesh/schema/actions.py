@@ -40,8 +40,6 @@ from kvstore.extensions.mesh.schema.scalars import (
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 
-__all__ = ("CORS", "DIRECT_RESPONSE", "FAULT", "REDIRECT", "RETRIES", "REWRITE")
-
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 

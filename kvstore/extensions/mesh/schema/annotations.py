@@ -16,8 +16,6 @@ from kvstore.extensions.mesh.model import Kind
 from kvstore.extensions.mesh.schema.fields import Reader
 from kvstore.extensions.mesh.schema.scalars import one_line
 
-__all__ = ("ANNOTATIONS", "PREFIX", "Annotation", "read_annotations")
-
 PREFIX: Final = "kvstore/"
 _RATE: Final = re.compile(r"([0-9]{1,10})\s*(?:/|per)\s*(second|minute|hour)")
 _LENGTHS_MS: Final = {"second": 1_000, "minute": 60_000, "hour": 3_600_000}

@@ -39,8 +39,6 @@ from kvstore.extensions.mesh.traffic import (
     Warmup,
 )
 
-__all__ = ("LOAD_BALANCER",)
-
 # ---- consistent hash ----------------------------------------------------------------------------
 
 

@@ -28,8 +28,6 @@ from kvstore.extensions.mesh.schema.fields import (
 from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice
 from kvstore.model.names import check_label
 
-__all__ = ("DISCOVERY", "ENDPOINT_SLICE", "with_labels")
-
 DISCOVERY: Final = "discovery.k8s.io"
 """The API group."""
 _ENDPOINTS_MAX: Final = 1_000

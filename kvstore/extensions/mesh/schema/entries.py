@@ -40,8 +40,6 @@ from kvstore.extensions.mesh.schema.scalars import (
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
 from kvstore.model.names import check_label
 
-__all__ = ("APP_PROTOCOL", "TRANSPORT", "KUBERNETES_SERVICE", "SERVICE_ENTRY", "WORKLOAD_ENTRY")
-
 PROTOCOLS: Final[Mapping[str, Protocol]] = {
     **{each.value: each for each in Protocol},
     **dict.fromkeys(("MONGO", "MYSQL", "REDIS"), Protocol.TCP),

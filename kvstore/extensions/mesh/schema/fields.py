@@ -17,24 +17,6 @@ from kvstore.base.strict_yaml import DocumentError, SourceNode
 from kvstore.extensions.mesh.limits import DOCUMENT_VALUES_MAX, PROBLEMS_MAX
 from kvstore.extensions.mesh.names import Scope
 
-__all__ = (
-    "Field",
-    "FieldError",
-    "FieldProblem",
-    "FieldType",
-    "InvalidFieldsError",
-    "Scalar",
-    "ListOf",
-    "MapOf",
-    "Message",
-    "ReadValue",
-    "Reader",
-    "ParseLimitError",
-    "PresentFields",
-    "camel",
-    "plural",
-)
-
 ReadValue: TypeAlias = tuple[Any, Any]
 """The model value and the stored form."""
 

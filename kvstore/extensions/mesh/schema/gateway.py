@@ -33,8 +33,6 @@ from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, cho
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 from kvstore.model.names import check_label
 
-__all__ = ("GATEWAY",)
-
 _VERSIONS: Final = {
     "TLS_AUTO": "",
     **{name: name for name in ("TLSV1_0", "TLSV1_1", "TLSV1_2", "TLSV1_3")},

@@ -8,8 +8,6 @@ from kvstore.extensions.mesh.gateway_api.values import Namespace
 from kvstore.extensions.mesh.schema.fields import Field, ListOf, Message
 from kvstore.extensions.mesh.schema.scalars import TEXT
 
-__all__ = ("KUBERNETES_NAMESPACE",)
-
 KUBERNETES_NAMESPACE: Final = Message(
     "Namespace",
     "The Kubernetes `Namespace` (`apiVersion: v1`). A Gateway's [namespace "

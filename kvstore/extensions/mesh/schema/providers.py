@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.schema.scalars import (
 from kvstore.extensions.mesh.settings import Authorizer, HttpAuthorizer, Provider, RequestBody
 from kvstore.model.names import check_label
 
-__all__ = ("PROVIDERS",)
-
 _STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431)) | frozenset(
     (*range(500, 509), 510, 511)
 )

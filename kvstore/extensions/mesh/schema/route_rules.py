@@ -44,17 +44,6 @@ from kvstore.extensions.mesh.schema.scalars import (
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 
-__all__ = (
-    "DESTINATION",
-    "HEADERS",
-    "HTTP_MATCH",
-    "HTTP_TARGET",
-    "STREAM_TARGET",
-    "TCP_MATCH",
-    "TLS_MATCH",
-    "check_weights",
-)
-
 # ---- destinations -------------------------------------------------------------------------------
 
 

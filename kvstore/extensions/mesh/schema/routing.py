@@ -52,8 +52,6 @@ from kvstore.extensions.mesh.schema.scalars import (
     export_to,
 )
 
-__all__ = ("VIRTUAL_SERVICE",)
-
 # ---- HTTP routes --------------------------------------------------------------------------------
 
 

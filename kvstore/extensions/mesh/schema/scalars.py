@@ -25,39 +25,6 @@ from kvstore.extensions.mesh.schema.fields import (
 from kvstore.extensions.mesh.schema.formats import check_regex
 from kvstore.model.names import check_label
 
-__all__ = (
-    "ADDRESS",
-    "DURATION",
-    "DURATION_OR_NONE",
-    "FLAG",
-    "GATEWAY",
-    "HEADER",
-    "REGEX",
-    "HOST",
-    "HOST_NAME",
-    "LABELS",
-    "MILLIONTHS",
-    "NAMESPACE",
-    "NETWORK",
-    "PATH_MATCH",
-    "PERCENT",
-    "PERCENTAGE",
-    "PORT",
-    "SELECTOR",
-    "TEXT",
-    "TEXT_MATCH",
-    "VALUE_MATCH",
-    "choice",
-    "decimal",
-    "export_to",
-    "header_name",
-    "label",
-    "suggestion",
-    "number",
-    "one_line",
-    "percentage",
-)
-
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 """An HTTP token: a header name or a method."""
 _UNITS: Final = re.compile(r"[0-9.]+")

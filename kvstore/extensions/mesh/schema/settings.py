@@ -33,8 +33,6 @@ from kvstore.extensions.mesh.schema.scalars import TEXT, choice, number
 from kvstore.extensions.mesh.schema.sidecar import OUTBOUND
 from kvstore.extensions.mesh.settings import NO_SETTINGS, SETTINGS_NAME, MeshSettings
 
-__all__ = ("INSTALLATION", "ISTIO_OPERATOR", "as_operator", "has_settings")
-
 INSTALLATION: Final = "install.istio.io"
 """The API group of IstioOperator."""
 

@@ -9,8 +9,6 @@ from kvstore.extensions.mesh.egress_policy import EgressPolicy, OutboundMode
 from kvstore.extensions.mesh.schema.fields import Field, Message
 from kvstore.extensions.mesh.schema.scalars import LABELS, TEXT, choice
 
-__all__ = ("OUTBOUND", "SIDECAR")
-
 _EGRESS_UNSUPPORTED: Final = (
     "each proxy already receives only the services that its application calls; remove this field"
 )

@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.schema.fields import (
 )
 from kvstore.extensions.mesh.schema.scalars import TEXT
 
-__all__ = ("EXCLUSIVE", "TARGETS", "with_selector")
-
 _LABELS: Final = {
     ("", "Service"): "app",
     ("gateway.networking.k8s.io", "Gateway"): GATEWAY_NAME,

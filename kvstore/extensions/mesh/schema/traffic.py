@@ -42,8 +42,6 @@ from kvstore.extensions.mesh.traffic import (
     Upgrade,
 )
 
-__all__ = ("DESTINATION_RULE",)
-
 # ---- connections --------------------------------------------------------------------------------
 
 _TCP_POOL: Final = Message(

@@ -6,8 +6,6 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-__all__ = ("FIELDS", "IGNORED", "KINDS", "KUBERNETES_GROUPS")
-
 FIELDS: Final[Mapping[str, str]] = {
     "targetRefs": (
         "only AuthorizationPolicy and RequestAuthentication support targets; use "

@@ -50,8 +50,6 @@ from kvstore.registry.catalog_tables import StoredResource
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("MeshChanges",)
-
 ResponseT = TypeVar("ResponseT", bound=Any)
 CurrentResources: TypeAlias = Mapping[bytes, StoredResource | None]
 """The current resources by key. None means that the resource does not exist."""

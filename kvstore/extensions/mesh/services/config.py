@@ -17,7 +17,6 @@ from kvstore.registry.catalog import Catalog
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot
 
-__all__ = ("MeshConfigSource",)
 
 _PARSE_BATCH_SIZE: Final = 3
 """Number of resources parsed per event loop iteration. Each takes about a millisecond."""

@@ -56,8 +56,6 @@ from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret
 from kvstore.store.node.node import Node
 
-__all__ = ("GatewayService",)
-
 _PAGE: Final = 1_000
 """Page size for range reads."""
 _ROWS_MAX: Final = 20_000

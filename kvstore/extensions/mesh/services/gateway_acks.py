@@ -12,7 +12,6 @@ from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("AckCollector",)
 
 _METHOD: Final = "mesh_gateway_acks"
 _TIMEOUT_S: Final = 1.0

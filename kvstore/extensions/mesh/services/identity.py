@@ -37,13 +37,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
     from kvstore.extensions.mesh.services.issuing import IssuedCertificate
 
-__all__ = (
-    "IdentityConfig",
-    "IdentityService",
-    "ISSUED_PREFIX",
-    "IssuanceLedger",
-    "describe_caller",
-)
 
 _LOG = logging.getLogger(__name__)
 _OVERLAP_MAX_S: Final = 366 * 86_400

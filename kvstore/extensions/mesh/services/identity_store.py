@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
     from kvstore.security.secret_encryption import SecretCipher
 
-__all__ = ("RECORD", "AuthorityStore")
 
 RECORD: Final = b"/kvstore/identity/authorities"
 _DESCRIPTION: Final = "mesh CA"

@@ -17,8 +17,6 @@ from kvstore.security.certificate_info import key_type
 from kvstore.security.certificates import PublicKey, extension, make_identity, pem
 from kvstore.security.limits import REQUEST_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MIN
 
-__all__ = ("BadRequestError", "IssuedCertificate", "issue", "read_request")
-
 _CURVES: Final = (ec.SECP256R1.name, ec.SECP384R1.name)
 """The curves that every TLS library supports."""
 _PARSE_ERRORS: Final = (

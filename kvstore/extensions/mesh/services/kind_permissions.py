@@ -20,8 +20,6 @@ from kvstore.model.names import ServiceName, ValidationError
 from kvstore.registry.catalog_tables import StoredResource
 from kvstore.store.node.users import UserPermissions
 
-__all__ = ("has_later_kinds", "slice_denial", "without_denied")
-
 
 def has_later_kinds(loaded: LoadResult) -> bool:
     """Returns whether the manifests contain a Namespace or an EndpointSlice."""

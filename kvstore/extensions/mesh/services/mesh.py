@@ -21,11 +21,6 @@ from kvstore.registry.service import RegistryService
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
 
-__all__ = (
-    "MeshComponents",
-    "MeshApi",
-)
-
 
 class MeshComponents(NamedTuple):
     """What the mesh's front ends share. It is in `GrpcApi.parts`."""

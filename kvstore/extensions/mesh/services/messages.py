@@ -19,18 +19,6 @@ from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.model.names import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
 
-__all__ = (
-    "applied",
-    "concrete_request",
-    "explanation",
-    "files_of",
-    "name_message",
-    "name_of",
-    "name_of_key",
-    "namespace_of",
-    "problem_message",
-)
-
 _OUTCOMES: Final = {
     ApplyOutcome.CREATED: pb.CREATED,
     ApplyOutcome.CHANGED: pb.CHANGED,

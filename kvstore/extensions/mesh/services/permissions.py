@@ -32,17 +32,6 @@ from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Principal, Users
 
-__all__ = (
-    "KeyRanges",
-    "ReadableSnapshot",
-    "keys_of",
-    "keys_of_service",
-    "resource_not_found",
-    "permit_reading",
-    "readable_by",
-    "title_of",
-)
-
 _READ_BATCH_SIZE: Final = 200
 """Instances decoded per event loop iteration. This takes 5 ms if none is cached."""
 

@@ -27,8 +27,6 @@ from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Users
 
-__all__ = ("MeshPolicyWatch",)
-
 _RECHECK_INTERVAL_S: Final = 10.0
 """Interval for re-evaluating a policy without a configuration change, because instance ports or the
 caller's permissions may have changed."""

@@ -14,7 +14,6 @@ from kvstore.model.names import ServiceName
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("ProxyList", "ProxyCollector")
 
 _METHOD: Final = "mesh_proxies"
 _RESPONSE_TIMEOUT_S: Final = 1.0

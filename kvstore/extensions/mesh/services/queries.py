@@ -52,8 +52,6 @@ from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import StoredResource
 from kvstore.store.node.users import Principal, Users
 
-__all__ = ("MeshQueries", "MeshStatus")
-
 
 class MeshQueries:
     """Serves queries from this member's local state, even without a quorum."""

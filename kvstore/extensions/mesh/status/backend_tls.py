@@ -26,8 +26,6 @@ from kvstore.extensions.mesh.status.context import (
 )
 from kvstore.extensions.mesh.status.gateways import UNVERIFIED
 
-__all__ = ("GatewaysByBackend", "gateways_by_backend", "policy_status")
-
 _ANCESTORS_MAX: Final = 16
 """The specification's limit."""
 

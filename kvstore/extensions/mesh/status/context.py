@@ -20,20 +20,6 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "CONTROLLER_NAME",
-    "FALSE",
-    "TRUE",
-    "UNKNOWN",
-    "Status",
-    "StatusCondition",
-    "StatusContext",
-    "failed",
-    "passed",
-    "pending",
-    "worst",
-)
-
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"
 """The `controllerName` for parents without a stored GatewayClass."""
 TRUE: Final = "True"

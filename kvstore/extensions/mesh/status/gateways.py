@@ -46,8 +46,6 @@ from kvstore.extensions.mesh.status.context import (
     worst,
 )
 
-__all__ = ("UNVERIFIED", "class_status", "gateway_status", "listener_set_status")
-
 UNVERIFIED: Final = pending(RESOLVED, "no gateway is running that could load the certificates")
 _ADDRESSES_MAX: Final = 16
 """The specification's limit."""

@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.status.gateways import (
 from kvstore.extensions.mesh.status.routes import route_status
 from kvstore.extensions.mesh.status.summary import sections
 
-__all__ = ("StatusReporter",)
-
 _MESSAGE_CHARS_MAX: Final = 2_000
 
 _Transitions: TypeAlias = dict[tuple[str, str], tuple[str, str]]

@@ -19,8 +19,6 @@ from kvstore.extensions.mesh.status.context import (
     worst,
 )
 
-__all__ = ("route_status",)
-
 
 def route_status(route: Document[Route], context: StatusContext) -> Status:
     """Returns the status of a route. Parents of unknown kinds belong to other controllers, and

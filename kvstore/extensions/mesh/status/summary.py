@@ -6,8 +6,6 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-__all__ = ("CONDITION_TYPES", "Summary", "sections", "summarize", "unmet", "with_status")
-
 _NEGATIVE: Final = ("Conflicted", "InsecureFrontendValidationMode")
 """Types for which `False` is the normal state."""
 CONDITION_TYPES: Final = ("Accepted", "ResolvedRefs", "Programmed", *_NEGATIVE)

@@ -11,8 +11,6 @@ from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import respond
 from kvstore.pb import gateway_pb2 as pb
 
-__all__ = ("GatewayHandlers",)
-
 _SERVICE: Final = "/kvstore.gateway.v1.Gateway/"
 
 

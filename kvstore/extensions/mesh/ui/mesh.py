@@ -31,8 +31,6 @@ from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import ReadResult
 from kvstore.store.node.users import MEMBER, UserPermissions
 
-__all__ = ("MeshHandlers",)
-
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
 _STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"
 

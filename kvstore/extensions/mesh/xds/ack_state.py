@@ -8,8 +8,6 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 
-__all__ = ("ABSENT", "InFlight", "AckState", "Nack")
-
 ABSENT: Final = ""
 """The version of a resource that does not exist."""
 _NOTHING: Final[frozenset[str]] = frozenset()

@@ -20,8 +20,6 @@ from kvstore.registry.authorization import may_read
 from kvstore.store.node.users import Principal as User
 from kvstore.store.node.users import UserPermissions, Users
 
-__all__ = ("ClientAccess",)
-
 _RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
 """The types that reveal instance addresses. Routes are sent to all clients, even if they name
 unreadable services, so that requests to those fail cleanly."""

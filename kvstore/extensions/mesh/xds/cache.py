@@ -31,8 +31,6 @@ from kvstore.extensions.mesh.envoy.resources import (
 from kvstore.extensions.mesh.xds.ack_state import ABSENT
 from kvstore.model.names import ServiceName
 
-__all__ = ("CacheSubscriber", "CacheEntry", "ResourceBuilder", "ResourceCache")
-
 _LOG = logging.getLogger(__name__)
 _UNBUILT: Final = BuildResult(None)
 Key = TypeVar("Key")

@@ -9,8 +9,6 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.xds.ack_state import ABSENT, AckState, Nack
 from kvstore.extensions.mesh.xds.session import WILDCARD, WILDCARD_TYPES, Push, XdsSession
 
-__all__ = ("DeltaSession", "DeltaRequest")
-
 
 class DeltaRequest(NamedTuple):
     """A delta request. It can acknowledge a response and change subscriptions at the same time."""

@@ -7,8 +7,6 @@ from typing import Final, Protocol, TypeAlias
 
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 
-__all__ = ("Lookup", "Dependencies", "VisibleResource")
-
 
 class VisibleResource(Protocol):
     """A resource as visible to the client."""

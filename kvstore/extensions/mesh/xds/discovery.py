@@ -39,8 +39,6 @@ from kvstore.registry.subscribers import AckTracker
 from kvstore.store.node.users import Principal as User
 from kvstore.store.node.users import Users
 
-__all__ = ("XdsServer",)
-
 
 class XdsServer:
     """One member's xDS server. Implements `kvstore.extensions.mesh.xds.stream.StreamHost`."""

@@ -28,9 +28,6 @@ from kvstore.extensions.mesh.traffic import DestinationRule
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.model.names import ServiceName
 
-__all__ = ("ChangeScope", "scope_of_change")
-
-
 _AUTH_POLICIES: Final = (AuthorizationPolicy, RequestAuthentication)
 
 

@@ -4,22 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "CACHED_REQUEST_BYTES_MAX",
-    "REQUEST_CACHE_SIZE",
-    "BURST_CONNECTIONS",
-    "BURST_GAP_S",
-    "MANY_RESOURCES",
-    "NAMES_MAX",
-    "RESPONSE_BYTES_MAX",
-    "NOTIFY_BATCH_SIZE",
-    "BURST_WORK_S",
-    "STAGE_ACK_S",
-    "STAGE_POLL_S",
-    "STAGE_S",
-    "WORK_S",
-)
-
 CACHED_REQUEST_BYTES_MAX: Final = 256
 """Requests up to this size are cached, so that identical ones are parsed only once."""
 REQUEST_CACHE_SIZE: Final = 4_096

@@ -21,8 +21,6 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.xds.limits import STAGE_ACK_S, STAGE_POLL_S, STAGE_S
 
-__all__ = ("MtlsRollout",)
-
 
 class MtlsRollout:
     """Derives the policies to serve from the stored ones."""

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.xds.discovery import XdsServer
     from kvstore.extensions.mesh.xds.stream import XdsStream
 
-__all__ = ("DiscoveryService",)
 
 _LOG = logging.getLogger(__name__)
 

@@ -27,16 +27,6 @@ from kvstore.extensions.mesh.xds.ack_state import ABSENT, AckState
 from kvstore.extensions.mesh.xds.dependencies import Dependencies, Lookup, VisibleResource
 from kvstore.extensions.mesh.xds.limits import MANY_RESOURCES, RESPONSE_BYTES_MAX
 
-__all__ = (
-    "WILDCARD",
-    "WILDCARD_TYPES",
-    "XdsSession",
-    "DropCallback",
-    "ResourceDiff",
-    "OwnListeners",
-    "Push",
-)
-
 WILDCARD: Final = "*"
 """The resource name that subscribes to everything intended for the client."""
 WILDCARD_TYPES: Final = (ResourceType.CLUSTER, ResourceType.LISTENER)

@@ -28,9 +28,6 @@ from kvstore.extensions.mesh.xds.session import (
     XdsSession,
 )
 
-__all__ = ("SotwSession", "SotwRequest")
-
-
 _ANY: Final = "?"
 """A placeholder version that matches no resource, used when the client's version is unknown."""
 

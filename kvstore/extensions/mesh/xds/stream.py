@@ -32,8 +32,6 @@ from kvstore.extensions.mesh.xds.sotw import SotwSession
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.model.names import ServiceName
 
-__all__ = ("EndpointSubscriber", "StreamHost", "XdsStream", "proxy_of")
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -11,16 +11,6 @@ from typing import Any, Final, NamedTuple
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
 
-__all__ = (
-    "AccessDeniedError",
-    "Ensemble",
-    "NodeMissingError",
-    "ZooKeeperClient",
-    "ZooKeeperCredentials",
-    "child_path",
-    "parse_ensemble",
-)
-
 _SERVER: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9_.-]+)(?::([0-9]{1,5}))?")
 _DEFAULT_PORT: Final = 2181
 

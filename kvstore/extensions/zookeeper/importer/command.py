@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.importer.client import Ensemble, ZooKeeperCredentials
     from kvstore.extensions.zookeeper.importer.tree import TreeOptions
 
-__all__ = ("import_zookeeper",)
 
 _TTL_MAX_MS = 2**40 - 1
 

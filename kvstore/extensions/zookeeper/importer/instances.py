@@ -22,8 +22,6 @@ from kvstore.extensions.zookeeper.model import from_node
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ValidationError
 
-__all__ = ("ZooKeeperSource",)
-
 
 class ZooKeeperSource:
     """An import source for one ensemble."""

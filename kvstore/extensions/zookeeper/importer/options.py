@@ -19,7 +19,6 @@ if TYPE_CHECKING:
         ZooKeeperCredentials,
     )
 
-__all__ = ("credential_options", "parse_source", "zookeeper_client")
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -23,8 +23,6 @@ from kvstore.extensions.zookeeper.importer.client import (
 )
 from kvstore.pb import zookeeper_pb2 as pb
 
-__all__ = ("INCOMPLETE", "TreeCopier", "TreeOptions")
-
 INCOMPLETE: Final = ("differs", "denied", "rejected")
 """The outcomes that leave a persistent node of the source without an equal copy."""
 

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 
-__all__ = ("FloodDetector", "PingPolicy")
-
 
 class FloodDetector:
     """Counts the overhead frames of one connection. The clock is read only when a count exceeds its

@@ -6,8 +6,6 @@ from __future__ import annotations
 from kvstore.base.request_budget import REQUEST_BUDGET
 from kvstore.frontends.grpc.http2 import limits
 
-__all__ = ("BufferUsage",)
-
 
 class BufferUsage:
     """Server-wide total of queued response bytes. Each connection also tracks its own share.

@@ -20,8 +20,6 @@ from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 
-__all__ = ("ProtocolFactory", "ClientSocket", "ServerState", "peer_name")
-
 log = logging.getLogger(__name__)
 
 ProtocolFactory = Callable[[], asyncio.Protocol]

@@ -11,8 +11,6 @@ from typing import Final
 
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("ACCEPTED", "ENCODINGS", "IDENTITY", "decompress")
-
 IDENTITY: Final = 0
 
 ENCODINGS: Final[dict[bytes, int]] = {

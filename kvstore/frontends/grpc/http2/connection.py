@@ -30,8 +30,6 @@ from kvstore.frontends.grpc.http2.requests import (
     trailers_are_valid,
 )
 
-__all__ = ("Connection", "StreamFactory")
-
 _SETTINGS: Final = (
     (Setting.INITIAL_WINDOW_SIZE, limits.STREAM_WINDOW_BYTES),
     (Setting.MAX_HEADER_LIST_SIZE, limits.HEADER_LIST_BYTES),

@@ -10,8 +10,6 @@ from typing import Protocol
 
 from kvstore.frontends.grpc.http2 import limits
 
-__all__ = ("Bucket", "Deadlines", "Expirable")
-
 
 class Expirable(Protocol):
     """A call that has a deadline."""

@@ -14,8 +14,6 @@ from kvstore.frontends.grpc.http2.requests import Request, RequestReader
 from kvstore.frontends.grpc.http2.sessions import BidiCall
 from kvstore.frontends.grpc.http2.single_request import CallContext, StreamCall, UnaryCall
 
-__all__ = ("Dispatcher",)
-
 
 class Dispatcher:
     """Opens streams for all connections of a server, using one method table.

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-__all__ = ("Http2Error", "ErrorCode")
-
 
 class ErrorCode(IntEnum):
     """Codes of RST_STREAM and GOAWAY (RFC 9113, section 7)."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("DEFAULT_WINDOW", "MAX_WINDOW", "ReceiveWindow")
-
 DEFAULT_WINDOW: Final = 65_535
 """Initial window size in both directions, before any SETTINGS or WINDOW_UPDATE."""
 MAX_WINDOW: Final = 2**31 - 1

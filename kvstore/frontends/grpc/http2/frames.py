@@ -12,39 +12,6 @@ from typing import Final
 
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 
-__all__ = (
-    "ACK",
-    "CONTINUATION",
-    "DATA",
-    "END_HEADERS",
-    "END_STREAM",
-    "GOAWAY",
-    "HEADERS",
-    "MAX_FRAME",
-    "PADDED",
-    "PING",
-    "PREFACE",
-    "PRIORITY",
-    "PRIORITY_FLAG",
-    "PUSH_PROMISE",
-    "RST_STREAM",
-    "SETTINGS",
-    "SETTINGS_ACK",
-    "WINDOW_UPDATE",
-    "Frame",
-    "FrameSplitter",
-    "Setting",
-    "data_head",
-    "goaway",
-    "headers",
-    "parse_settings",
-    "ping",
-    "rst_stream",
-    "settings",
-    "strip",
-    "window_update",
-)
-
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 MAX_FRAME: Final = 16_384
 """Maximum frame payload in both directions. This is the protocol's minimum, so every client accepts

@@ -22,8 +22,6 @@ from hpack.table import HeaderTable
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 
-__all__ = ("ZERO_TABLE_SIZE", "Field", "HeaderDecoder", "encode")
-
 Field = tuple[bytes, bytes]
 """(name, value)"""
 

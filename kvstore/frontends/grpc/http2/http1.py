@@ -7,8 +7,6 @@ from typing import Final
 
 from kvstore.frontends.grpc.http2.headers import Field
 
-__all__ = ("HEAD_END", "LINE_END", "HOP_BY_HOP", "deadline_line", "http1_head")
-
 LINE_END: Final = b"\r\n"
 HEAD_END: Final = b"\r\n\r\n"
 

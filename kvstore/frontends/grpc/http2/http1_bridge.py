@@ -21,8 +21,6 @@ from kvstore.frontends.grpc.http2.http1 import HEAD_END, HOP_BY_HOP, LINE_END, d
 from kvstore.frontends.grpc.http2.output import SendState
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 
-__all__ = ("Http1BridgeStream",)
-
 _LAST_CHUNK: Final = b"0\r\n\r\n"
 
 

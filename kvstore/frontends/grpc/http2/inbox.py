@@ -15,8 +15,6 @@ from kvstore.frontends.grpc.http2.messages import MessageReader, only_message
 if TYPE_CHECKING:
     from kvstore.frontends.grpc.http2.connection import Connection
 
-__all__ = ("Inbox",)
-
 
 class Inbox:
     """Reassembles DATA frames into messages."""

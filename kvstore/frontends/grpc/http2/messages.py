@@ -6,8 +6,6 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.http2.compression import IDENTITY
 from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
 
-__all__ = ("MessageReader", "only_message", "too_large")
-
 
 def too_large(size: int, limit: int) -> EtcdError:
     """Returns the error for an oversized message, using grpc-go's text because clients and users

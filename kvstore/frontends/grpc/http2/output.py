@@ -20,8 +20,6 @@ from kvstore.frontends.grpc.http2.flow import DEFAULT_WINDOW
 from kvstore.frontends.grpc.http2.headers import ZERO_TABLE_SIZE
 from kvstore.frontends.grpc.http2.responses import unary_head, unary_tail
 
-__all__ = ("Output", "Stream", "SendState")
-
 
 class SendState(IntEnum):
     """The reason why a stream stopped sending."""

@@ -17,16 +17,6 @@ from kvstore.frontends.grpc.http2.headers import Field
 from kvstore.frontends.grpc.http2.http1 import HOP_BY_HOP, http1_head
 from kvstore.frontends.grpc.http2.responses import ACCEPT_ENCODING, trailers_only
 
-__all__ = (
-    "MALFORMED",
-    "NON_GRPC",
-    "RequestAndTimeout",
-    "Request",
-    "RequestReader",
-    "parse_timeout",
-    "trailers_are_valid",
-)
-
 _NAME: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE: Final = re.compile(rb"[\x00\r\n]")
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")

@@ -12,19 +12,6 @@ from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.compression import ACCEPTED
 from kvstore.frontends.grpc.http2.headers import Field, encode
 
-__all__ = (
-    "ACCEPT_ENCODING",
-    "RESPONSE_HEADERS",
-    "OK_TRAILERS",
-    "PREFIX",
-    "PREFIX_BYTES",
-    "final_block",
-    "trailers_only",
-    "trailers",
-    "unary_head",
-    "unary_tail",
-)
-
 _HALF_ESCAPE: Final = re.compile(rb"%.?$")
 _CONTENT_TYPE: Field = (b"content-type", b"application/grpc")
 _STATUS_OK: Field = (b":status", b"200")

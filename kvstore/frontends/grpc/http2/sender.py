@@ -13,8 +13,6 @@ from kvstore.frontends.grpc.http2.flow import MAX_WINDOW
 from kvstore.frontends.grpc.http2.frames import MAX_FRAME, data_head
 from kvstore.frontends.grpc.http2.output import Output, SendState
 
-__all__ = ("Sender", "SendingStream")
-
 _SINGLE_MESSAGE_HEAD: Final = struct.Struct(">BHHLBL")
 """A DATA frame header followed by the prefix of its single message."""
 

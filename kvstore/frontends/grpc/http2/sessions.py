@@ -21,8 +21,6 @@ from kvstore.frontends.grpc.http2.requests import Request
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED, CallContext
 
-__all__ = ("BidiCall",)
-
 log = logging.getLogger(__name__)
 
 _CANCELLED: Final = Code.CANCELLED

@@ -37,8 +37,6 @@ from kvstore.frontends.grpc.http2.responses import trailers_only
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.streaming import send_all
 
-__all__ = ("DEADLINE_EXCEEDED", "CallContext", "StreamCall", "UnaryCall")
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -18,8 +18,6 @@ from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory, ServerSt
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
 from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 
-__all__ = ("Http2Transport",)
-
 
 class Http2Transport:
     """An HTTP/2 server for one method table. Call `listen` for each address, then `start`, and

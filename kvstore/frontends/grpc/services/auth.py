@@ -19,8 +19,6 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
 
-__all__ = ("AuthService",)
-
 _CHANGES: Final = {
     "AuthEnable": AuthChange.ENABLE,
     "AuthDisable": AuthChange.DISABLE,

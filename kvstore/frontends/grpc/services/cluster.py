@@ -10,8 +10,6 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.node.results import Member
 
-__all__ = ("ClusterService",)
-
 
 def _message(member: Member) -> pb.Member:
     return pb.Member(

@@ -21,8 +21,6 @@ from kvstore.frontends.grpc.services import queue
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.pb import v3election_pb2 as pb
 
-__all__ = ("ElectionService",)
-
 
 class ElectionService(GrpcService):
     """Implements v3electionpb.Election."""

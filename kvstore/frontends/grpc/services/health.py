@@ -13,8 +13,6 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.store.node.node import Node
 
-__all__ = ("HealthService",)
-
 
 class HealthService(GrpcService):
     """Reports SERVING until the member starts shutting down."""

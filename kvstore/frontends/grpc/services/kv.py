@@ -18,8 +18,6 @@ from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import Response
 
-__all__ = ("KVService",)
-
 _SERVICE = "/etcdserverpb.KV/"
 
 

@@ -19,8 +19,6 @@ from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import encode_renewal
 from kvstore.store.node.users import Principal
 
-__all__ = ("LeaseService",)
-
 _SERVICE = "/etcdserverpb.Lease/"
 _REQUEST_BYTES: Final = 11
 """Maximum size of a keep-alive request that contains only a lease ID."""

@@ -11,8 +11,6 @@ from kvstore.frontends.grpc.services import queue
 from kvstore.pb import rpc_pb2
 from kvstore.pb import v3lock_pb2 as pb
 
-__all__ = ("LockService",)
-
 
 class LockService(GrpcService):
     """Implements v3lockpb.Lock."""

@@ -13,8 +13,6 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.node.node import CommandKind
 
-__all__ = ("MaintenanceService",)
-
 _MOVE_LEADER_BASE_S = 5.0
 
 

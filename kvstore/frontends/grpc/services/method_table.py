@@ -33,8 +33,6 @@ from kvstore.store.node.node import Node
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
 
-__all__ = ("GrpcApi", "Parts", "build_api")
-
 
 T = TypeVar("T")
 

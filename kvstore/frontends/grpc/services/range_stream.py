@@ -12,8 +12,6 @@ from kvstore.frontends.grpc.keys import AsyncKV
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 
-__all__ = ("range_stream",)
-
 
 async def range_stream(node: Node, call: Call, max_bytes: int) -> AsyncIterator[bytes]:
     """Yields the response to a RangeRequest in chunks."""

@@ -15,8 +15,6 @@ from kvstore.frontends.grpc.call import MethodTable, StreamWriter
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.pb import pool, reflection_pb2
 
-__all__ = ("ReflectionService",)
-
 _Response = reflection_pb2.ServerReflectionResponse
 
 

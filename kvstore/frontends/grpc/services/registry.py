@@ -43,8 +43,6 @@ from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Principal
 
-__all__ = ("RegistryApi",)
-
 _HISTORY_LIMIT = 100
 _HISTORY_LIMIT_MAX = 10_000
 

@@ -16,8 +16,6 @@ from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Principal
 
-__all__ = ("HeartbeatSession", "handle_heartbeat")
-
 HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""
 

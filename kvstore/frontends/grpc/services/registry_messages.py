@@ -38,28 +38,6 @@ from kvstore.registry.selection import HealthFilter, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.subscribers import AckResult
 
-__all__ = (
-    "acknowledged_message",
-    "encode_entries",
-    "encoded_instances",
-    "event_field",
-    "fill_instance",
-    "self_preservation_message",
-    "self_preservation_settings",
-    "instance_message",
-    "instance_name",
-    "instance_of",
-    "past_event",
-    "result_of",
-    "scope_of",
-    "selection_of",
-    "service_name",
-    "settings_message",
-    "status_of",
-    "invalid_entry_messages",
-    "summary_message",
-)
-
 _NUMBERS: Final[Mapping[Status, int]] = {status: pb.Status.Value(status.name) for status in Status}
 _STATUSES: Final[Mapping[int, Status]] = {number: status for status, number in _NUMBERS.items()}
 

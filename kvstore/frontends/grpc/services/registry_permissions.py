@@ -22,14 +22,6 @@ from kvstore.model.names import (
 )
 from kvstore.registry.feeds import ALL_NAMESPACES
 
-__all__ = (
-    "REQUIRED_PERMISSIONS",
-    "KeyRange",
-    "RequiredPermission",
-    "identity_range",
-    "watch_range",
-)
-
 
 class KeyRange(NamedTuple):
     """A key or key range, as in etcd requests."""

@@ -17,7 +17,6 @@ from kvstore.store.node.node import Node
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
 
-__all__ = ("PREFIX", "SecretService", "key_id", "decrypt_value")
 
 PREFIX: Final = b"/kvstore/secrets/"
 _PAGE: Final = 16

@@ -11,8 +11,6 @@ from kvstore.pb import tokens_pb2 as pb
 from kvstore.security.tokens import digest_of, new_secret
 from kvstore.store.node.users import AuthChange
 
-__all__ = ("TokenService",)
-
 
 class TokenService(GrpcService):
     """Implements kvstore.auth.v1.Tokens."""

@@ -19,8 +19,6 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import Principal, UserPermissions
 
-__all__ = ("WatchService",)
-
 _FIRST_KEY: Final = b"\x00"
 """The key that an empty key is treated as."""
 

@@ -25,8 +25,6 @@ from kvstore.store.node.threads import Worker
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 
-__all__ = ("Backups", "Pack", "Warn", "in_chunks", "BackupSource", "catch_up")
-
 # ---- backup barrier -----------------------------------------------------------------------------
 # Brings a member up to date before a backup, or reports why that is not possible.
 #

@@ -46,8 +46,6 @@ from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import ConfState
 
-__all__ = ("OpenedMember", "initial_members", "open_member")
-
 _LOG = logging.getLogger(__name__)
 
 

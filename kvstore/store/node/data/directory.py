@@ -33,8 +33,6 @@ from kvstore.store.storage.store import ReadTxn, Store
 from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
 from raft.types import HardState, SnapshotMeta
 
-__all__ = ("MemberFiles", "SnapshotFile", "StoreSizes")
-
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
 _ADMITTED = re.compile(r"admitted-([0-9]+)")

@@ -68,17 +68,6 @@ from kvstore.store.node.transport import Cluster, JoinState, JoinStatus, PeerNet
 from kvstore.store.statemachine.membership import Member
 from raft.types import NO_NODE, HardState
 
-__all__ = (
-    "GENESIS",
-    "Admission",
-    "ReportWaiting",
-    "has_run",
-    "wait_to_bootstrap",
-    "wait_to_join",
-    "join_status_of",
-    "rejection",
-)
-
 _LOG = logging.getLogger(__name__)
 
 GENESIS = (1, 1)

@@ -27,8 +27,6 @@ from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
 
-__all__ = ("ConflictMarker", "fetch_from_peer", "wait_for_former_peers")
-
 _LOG = logging.getLogger(__name__)
 
 

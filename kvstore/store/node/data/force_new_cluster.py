@@ -25,8 +25,6 @@ from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.wal import Wal, WalIdentity
 
-__all__ = ("forced_start",)
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -39,8 +39,6 @@ from kvstore.store.node.threads import Report
 from kvstore.store.node.transport import PeerTransport
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow
 
-__all__ = ("DiskMonitor",)
-
 _LOG = logging.getLogger(__name__)
 _FROM_LEADERS = (Append, CommitNotice, Heartbeat, InstallSnapshot, TimeoutNow)
 _PROBLEMS: Final = (DISK_SHORT, DISK_HANGS)

@@ -12,8 +12,6 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.timing import Timing
 
-__all__ = ("StorageContext", "RaftMember")
-
 
 class RaftMember(Protocol):
     """A running member's identity, core and driver loop."""

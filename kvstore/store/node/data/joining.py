@@ -23,8 +23,6 @@ from kvstore.store.node.limits import JOIN_RETRY_S, WAITING_LOG_DELAY_S, WAITING
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 from kvstore.store.statemachine.membership import Member
 
-__all__ = ("ClusterSearch",)
-
 _LOG = logging.getLogger(__name__)
 _GRACE_ELECTIONS = 2
 """A leader that has lost its quorum steps down within this many election timeouts."""

@@ -40,8 +40,6 @@ from kvstore.store.storage.wal import RecoveredLog, Wal
 from kvstore.store.storage.wal_reader import LogReader
 from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Filed, HardState
 
-__all__ = ("RaftStartState", "apply_log", "recover", "force_single_member")
-
 _LOG = logging.getLogger(__name__)
 _FORCED = 0
 """The request ID of the membership changes of --force-new-cluster. No request has this ID."""

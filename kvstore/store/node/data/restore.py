@@ -51,16 +51,6 @@ from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import WalIdentity
 from raft.types import NO_NODE, HardState
 
-__all__ = (
-    "RestoreError",
-    "RestoreResult",
-    "SnapshotStatus",
-    "TargetError",
-    "read_prefix",
-    "restore",
-    "snapshot_status",
-)
-
 _BUMP_MAX: Final = 2**62
 """The maximum revision bump, which leaves headroom below the protocol's limit of 2**63."""
 _REVISION_MAX: Final = 2**63 - 2**56

@@ -38,8 +38,6 @@ from raft.errors import RaftError
 from raft.messages import InstallSnapshot
 from raft.types import SnapshotMeta
 
-__all__ = ("Snapshots",)
-
 _LOG = logging.getLogger(__name__)
 
 

@@ -23,8 +23,6 @@ from kvstore.store.storage.store import Store
 from raft.node import Persist
 from raft.types import SnapshotMeta
 
-__all__ = ("StoreSwaps",)
-
 _LOG = logging.getLogger(__name__)
 _READS_GRACE_S = 1.0
 """The grace period for in-flight reads before the store is closed."""

@@ -19,7 +19,6 @@ from kvstore.store.statemachine.results import Login
 if TYPE_CHECKING:
     from kvstore.store.statemachine.write_txn import PendingState
 
-__all__ = ("change", "authorize_entry", "login")
 
 _MEMBER_COMMANDS: Final = frozenset(
     (

@@ -19,15 +19,6 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine.auth.state import ROOT, AuthState, Permission, Role, Token, User
 from kvstore.store.statemachine.command import CommandError
 
-__all__ = (
-    "AuthChange",
-    "apply_change",
-    "change_payload",
-    "check_hash",
-    "range_is_valid",
-    "normalize_hash",
-)
-
 
 class AuthChange(IntEnum):
     """The types of auth changes. The values are persisted."""

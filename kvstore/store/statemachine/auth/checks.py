@@ -17,15 +17,6 @@ if TYPE_CHECKING:
     from kvstore.store.statemachine.jobs import Job
     from kvstore.store.storage.store import ReadTxn
 
-__all__ = (
-    "check_delete",
-    "check_lease_reading",
-    "check_lease_writing",
-    "check_put",
-    "check_range",
-    "check_txn",
-    "may_change",
-)
 
 _LEASE_ID_BYTES: Final = 8
 

@@ -22,16 +22,6 @@ from kvstore.errors import (
     EtcdError,
 )
 
-__all__ = (
-    "ANONYMOUS",
-    "NAMELESS",
-    "REVOKED",
-    "UNKNOWN",
-    "UNSIGNED",
-    "KeyRanges",
-    "UserPermissions",
-)
-
 OPEN: Final = b"\x00"
 """The range end of an open-ended range."""
 _NO_END: Final = b""

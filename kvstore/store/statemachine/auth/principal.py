@@ -13,8 +13,6 @@ from typing import Final
 
 from kvstore.store.statemachine.command import CommandError
 
-__all__ = ("MEMBER", "Principal", "AuthMethod", "split", "unpack")
-
 
 class AuthMethod(IntEnum):
     """The authentication method. The values are persisted."""

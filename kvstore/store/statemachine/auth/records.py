@@ -15,15 +15,6 @@ from kvstore.store.statemachine.auth.state import EMPTY, AuthState, Permission, 
 from kvstore.store.statemachine.tables import META
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = (
-    "auth_records",
-    "delete_auth",
-    "hashed_auth",
-    "load_auth",
-    "put_auth_records",
-    "save_auth",
-)
-
 _FIRST: Final = b"auth"
 _END: Final = b"auti"
 _USER: Final = b"auth/user/"

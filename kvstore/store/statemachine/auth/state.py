@@ -18,8 +18,6 @@ from kvstore.store.statemachine.auth.permissions import (
 )
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, unpack
 
-__all__ = ("EMPTY", "ROOT", "AuthState", "Permission", "Role", "Token", "User")
-
 ROOT: Final = "root"
 """The name of the required administrator user, and of the role with full access."""
 

@@ -12,8 +12,6 @@ from typing import Final
 
 from kvstore.store.statemachine.znodes.types import OPEN_ACL, Acl, Code, Identity, ZnodeError
 
-__all__ = ("ACL_ENTRIES_MAX", "masked", "permits", "require", "resolved")
-
 ACL_ENTRIES_MAX: Final = 1024
 """The most entries in an ACL after `auth` is expanded. It determines the results of log entries, so
 changing it requires a feature gate."""

@@ -38,8 +38,6 @@ from kvstore.store.statemachine.znodes.types import (
     ZnodeError,
 )
 
-__all__ = ("apply_command",)
-
 _SLICE_OPERATIONS: Final = 128
 _SLICE_WORK: Final = 1024 * 1024
 

@@ -17,16 +17,6 @@ from typing import Final
 
 from kvstore.store.statemachine.tables import prefix_end
 
-__all__ = (
-    "Keys",
-    "decoded_path",
-    "depth_of",
-    "is_valid",
-    "parent_of",
-    "parsed_session_id",
-    "range_end_of",
-)
-
 # Java sees a character above U+FFFF as two surrogates, which ZooKeeper rejects.
 _INVALID: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]|/\.{0,2}(?:/|\Z)")
 _SESSION_ID: Final = re.compile(rb"[0-9a-f]{16}")

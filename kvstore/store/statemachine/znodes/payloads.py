@@ -29,24 +29,6 @@ from kvstore.store.statemachine.znodes.types import (
     Stat,
 )
 
-__all__ = (
-    "CloseSession",
-    "MoveSession",
-    "OpenSession",
-    "Request",
-    "Writes",
-    "close_session_payload",
-    "move_session_payload",
-    "open_session_payload",
-    "outcomes_body",
-    "read_outcome",
-    "read_outcomes",
-    "read_payload",
-    "write_cost",
-    "write_payload",
-    "writes_payload",
-)
-
 
 class Writes(NamedTuple):
     """See `writes_payload`."""

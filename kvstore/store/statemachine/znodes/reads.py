@@ -47,8 +47,6 @@ from kvstore.store.statemachine.znodes.types import (
     ZnodeError,
 )
 
-__all__ = ("TreeView", "changed_session", "ended_session", "node_events")
-
 _SLICE_NODES: Final = 128
 _SLICE_NAMES: Final = 2048
 

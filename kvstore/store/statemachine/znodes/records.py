@@ -17,25 +17,6 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.types import OPEN_ACL, READ_ACL, Acl, SessionRecord, Stat
 
-__all__ = (
-    "BUILT_IN",
-    "CONTAINER",
-    "EPHEMERAL",
-    "PERSISTENT",
-    "TTL",
-    "Counters",
-    "NodeRecord",
-    "counters_value",
-    "int32",
-    "is_due",
-    "node_value",
-    "read_counters",
-    "read_node",
-    "read_session",
-    "session_value",
-    "stat_of",
-)
-
 # The kinds of nodes, with the values of CreateMode. They are persisted.
 PERSISTENT: Final = 0
 EPHEMERAL: Final = 1

@@ -50,8 +50,6 @@ from kvstore.store.statemachine.znodes.types import (
     ZnodeError,
 )
 
-__all__ = ("WRITE_BYTES_MAX", "TreeTransaction")
-
 WRITE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The most bytes of node values that one write stores. Each includes its ACL, so a small multi
 could otherwise exhaust the memory of every member. Changing it requires a feature gate."""

@@ -5,36 +5,6 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
-__all__ = (
-    "ANY_VERSION",
-    "OPEN_ACL",
-    "PUBLISHED_ACL",
-    "PUBLISHED_VERSION",
-    "READ_ACL",
-    "SUPER",
-    "Acl",
-    "Check",
-    "Code",
-    "Create",
-    "CreateMode",
-    "Delete",
-    "EventType",
-    "Identity",
-    "Import",
-    "NodeEvent",
-    "OpResult",
-    "Operation",
-    "Outcome",
-    "Perm",
-    "Reap",
-    "SessionRecord",
-    "SetAcl",
-    "SetData",
-    "Stat",
-    "Znode",
-    "ZnodeError",
-)
-
 ANY_VERSION: Final = -1
 
 

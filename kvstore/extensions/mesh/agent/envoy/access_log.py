@@ -15,8 +15,6 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.limits import LOG_FILE_POLL_S
 
-__all__ = ("STDOUT", "AccessLog", "resolve_log_path")
-
 _LOG = logging.getLogger(__name__)
 STDOUT: Final = "-"
 _OWNER_AND_GROUP: Final = 0o640

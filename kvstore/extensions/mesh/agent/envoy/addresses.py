@@ -16,8 +16,6 @@ from typing import Final
 
 from kvstore.extensions.mesh.agent.envoy.port_claims import Claims
 
-__all__ = ("ReservedAddresses", "is_ip", "listening_ip", "format_address")
-
 _LOCK: Final = "\0kvstore-sidecar/"
 _NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _PORT_MAX: Final = 65_535

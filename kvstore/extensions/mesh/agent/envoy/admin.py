@@ -18,8 +18,6 @@ from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.reauthorization import ActiveRules
 from kvstore.extensions.mesh.traffic_stats import STATS, Callee, RequestStats, read_stats
 
-__all__ = ("Admin", "AdminError", "SendRequest", "Requests", "admin_request")
-
 T = TypeVar("T")
 SendRequest: TypeAlias = Callable[[str, str], Awaitable[str]]
 """Takes a path and a method and returns the response body. Raises OSError or HTTPException."""

@@ -11,8 +11,6 @@ from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY
 from kvstore.extensions.mesh.issuers import ISSUERS
 
-__all__ = ("KEYS_SOCKET", "bootstrap", "node")
-
 KEYS_SOCKET: Final = "keys.sock"
 """Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
 

@@ -13,8 +13,6 @@ from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.model.checks.thresholds import CheckStatus
 
-__all__ = ("READY", "EnvoyCheck", "ReportState", "EnvoyState")
-
 _LOG = logging.getLogger(__name__)
 
 ReportState = Callable[[CheckStatus, str], None]

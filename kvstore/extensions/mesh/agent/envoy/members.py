@@ -26,8 +26,6 @@ from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import is_ip, listening_ip
 
-__all__ = ("DISCOVERY", "Members", "system_ca_bundle")
-
 _LOG = logging.getLogger(__name__)
 DISCOVERY: Final = "discovery"
 _TYPE: Final = "type.googleapis.com/"

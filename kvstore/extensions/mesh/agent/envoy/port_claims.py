@@ -32,16 +32,6 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.agent.envoy.limits import FIREWALL_RETRY_S, FIREWALL_TIMEOUT_S
 
-__all__ = (
-    "CONFIRMED",
-    "SIDECAR_ADDRESSES",
-    "Claims",
-    "HostPorts",
-    "firewall_socket",
-    "parse_claims",
-    "socket_names",
-)
-
 _LOG = logging.getLogger(__name__)
 SIDECAR_ADDRESSES: Final = (
     ipaddress.IPv4Address("127.1.0.0"),

@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S, REPEATS_TRACK
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.reauthorization import OpenStream, parse_stream_report
 
-__all__ = ("DRAIN_FLAGS", "Envoy", "EnvoyLog", "FORMAT", "StreamFailure")
-
 _LOG = logging.getLogger(__name__)
 DRAIN_FLAGS: Final = ("--drain-strategy", "immediate")
 """After a listener update, an HTTP connection is closed after its next response. By default, Envoy

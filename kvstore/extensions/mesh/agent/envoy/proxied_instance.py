@@ -39,8 +39,6 @@ from kvstore.extensions.mesh.traffic_stats import (
     write_report,
 )
 
-__all__ = ("UpdateRegistration", "ProxiedInstance", "BootstrapBuilder", "failed", "run_reporter")
-
 _LOG = logging.getLogger(__name__)
 
 UpdateRegistration: TypeAlias = Callable[[ServiceConfig], None]

@@ -20,8 +20,6 @@ from typing import Final
 
 from kvstore.agent.exits import AgentExit, StartError
 
-__all__ = ("RuntimeDirectory",)
-
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'
 """A shell uses far less memory than another Python. The path stays off its command line so that

@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.reauthorization import OpenStream
 
-__all__ = ("ConnectionTerminator", "ConnectionAddresses", "reset_connections")
-
 _LOG = logging.getLogger(__name__)
 
 

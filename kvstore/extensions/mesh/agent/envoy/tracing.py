@@ -9,8 +9,6 @@ from kvstore.agent.config import ConfigError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
 
-__all__ = ("Collector", "collector_cluster", "parse_collector", "tracing")
-
 _CLUSTER: Final = "tracing"
 _ZIPKIN: Final = "/api/v2/spans"
 _PORTS: Final = {"otlp": 4317, "zipkin": 9411}

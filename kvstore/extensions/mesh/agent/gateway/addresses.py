@@ -14,8 +14,6 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address, is_ip
 from kvstore.extensions.mesh.agent.gateway.limits import ADDRESSES_MAX
 
-__all__ = ("parse_addresses", "parse_range", "port_names", "reserve", "url")
-
 _WILDCARDS: Final = ("", "*")
 _SCHEMES: Final = ("", "http", "https")
 _BIND_ERRORS: Final = {

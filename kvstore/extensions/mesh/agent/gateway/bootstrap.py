@@ -15,8 +15,6 @@ from kvstore.extensions.mesh.agent.gateway.limits import AUTHZ_REQUESTS_MAX, MEM
 from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL
 from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 
-__all__ = ("bootstrap", "labels_of")
-
 _CREDENTIALS: Final = "credentials"
 
 

@@ -17,8 +17,6 @@ from kvstore.agent.config import ConfigError
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.limits import CERTIFICATE_POLL_S
 
-__all__ = ("Certificate", "ReloadingTls", "read_pair", "reason")
-
 _LOG = logging.getLogger(__name__)
 
 

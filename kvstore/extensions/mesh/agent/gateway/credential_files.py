@@ -21,8 +21,6 @@ from kvstore.extensions.mesh.agent.gateway.certificate import reason
 from kvstore.extensions.mesh.agent.gateway.limits import CREDENTIAL_FILE_BYTES_MAX
 from kvstore.extensions.mesh.credentials import CredentialUse
 
-__all__ = ("CredentialFiles",)
-
 _RSA_BITS_MIN: Final = 2048
 _CURVES: Final = tuple(
     map(bytes.fromhex, ("06082a8648ce3d030107", "06052b81040022", "06052b81040023"))

@@ -18,8 +18,6 @@ from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFil
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse, is_directory_name
 from kvstore.extensions.mesh.gateway_reports import not_found
 
-__all__ = ("CredentialStore",)
-
 _CERTIFICATE, _KEY, _CA, _CRL = "tls.crt", "tls.key", "ca.crt", "ca.crl"
 _Key: TypeAlias = tuple[CredentialUse, Path, Path | None]
 

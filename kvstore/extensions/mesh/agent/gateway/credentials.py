@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.agent.gateway.limits import CREDENTIALS_SCAN_S
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_reports import GatewayReport
 
-__all__ = ("Credentials",)
-
 _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "envoy.service.secret.v3.SecretDiscoveryService"
 _TYPE: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"

@@ -44,7 +44,6 @@ from kvstore.model.names import ServiceName
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
 
-__all__ = ("Gateway", "PortErrors", "with_report")
 
 _LOG = logging.getLogger(__name__)
 

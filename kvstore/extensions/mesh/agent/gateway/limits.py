@@ -6,23 +6,6 @@ from typing import Final
 
 from kvstore.agent.limits import CLUSTER_RESPONSE_S
 
-__all__ = (
-    "ADDRESSES_MAX",
-    "RESPONSE_S",
-    "CERTIFICATE_POLL_S",
-    "CREDENTIALS_SCAN_S",
-    "CREDENTIAL_FILE_BYTES_MAX",
-    "DNS_S",
-    "DRAIN_S",
-    "MEMBER_EJECTION_S",
-    "AUTHZ_REQUESTS_MAX",
-    "IDLE_S",
-    "REPORT_BYTES_MAX",
-    "REPORT_ERROR_CHARS_MAX",
-    "SERVICES_CACHED",
-    "TOKEN_REFRESH_S",
-)
-
 ADDRESSES_MAX: Final = 32
 """Maximum number of listen addresses."""
 DRAIN_S: Final = 30.0

@@ -39,8 +39,6 @@ from kvstore.model.names import (
     split_key,
 )
 
-__all__ = ("resources", "free_port", "allocate_ports", "main_port")
-
 _LOG = logging.getLogger(__name__)
 _SERVICES_END: Final = SERVICES_PREFIX[:-1] + b"0"
 _NO_HTTP: Final = (Protocol.TCP, Protocol.TLS, Protocol.HTTPS)

@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probes import one_line
 from kvstore.model.checks.target_policy import TargetPolicy
 
-__all__ = ("JwksCache",)
-
 _LOG = logging.getLogger(__name__)
 _READ_BYTES = 4096
 

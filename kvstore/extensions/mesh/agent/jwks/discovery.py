@@ -28,18 +28,6 @@ from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.model.checks.target_policy import TargetError, TargetPolicy, destinations
 
-__all__ = (
-    "NoKeysError",
-    "KeyFetchError",
-    "fetch_key_set",
-    "find_keys",
-    "jwks_uri_of",
-    "public_keys",
-    "ForbiddenAddressError",
-    "AddressScope",
-    "scope_of",
-)
-
 _PUBLIC: Final = ("RSA", "EC", "OKP")
 """Asymmetric key types. With a symmetric key, any party that can verify a token can also forge
 one."""

@@ -4,18 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = (
-    "RESPONSE_BYTES_MAX",
-    "IDLE_EVICTION_S",
-    "ISSUERS_MAX",
-    "STALE_KEYS_S",
-    "REQUEST_READ_S",
-    "REFRESH_S",
-    "REQUEST_HEAD_BYTES_MAX",
-    "RETRY_MAX_S",
-    "RETRY_MIN_S",
-)
-
 ISSUERS_MAX: Final = 256
 """Maximum number of issuers per Envoy."""
 RESPONSE_BYTES_MAX: Final = 256 * 1024

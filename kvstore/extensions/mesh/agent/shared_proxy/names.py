@@ -26,8 +26,6 @@ from google.protobuf.any_pb2 import Any as Packed
 from kvstore.extensions.mesh.envoy import translation
 from kvstore.extensions.mesh.envoy.names import INBOUND, PROXY
 
-__all__ = ("SEPARATOR", "prefixed", "rename", "split_prefix")
-
 _TYPE_SOURCE: Final = translation
 """Importing this module registers every protobuf type that members send, which decoding
 requires."""

@@ -35,8 +35,6 @@ from kvstore.extensions.mesh.agent.shared_proxy.names import (
 )
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 
-__all__ = ("Relay", "RequestSplitter")
-
 _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 _NAME: Final = "DeltaAggregatedResources"

@@ -28,8 +28,6 @@ from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.shared_proxy.names import SEPARATOR, prefixed
 from kvstore.extensions.mesh.agent.shared_proxy.relay import Relay
 
-__all__ = ("SharedEnvoySlot", "SharedEnvoy", "CACHE_TTL_S", "AdminCache")
-
 _NAME: Final = "this-machine"
 """Name of the shared Envoy in logs, its runtime directory and its xDS node."""
 

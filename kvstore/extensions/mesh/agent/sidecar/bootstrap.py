@@ -13,8 +13,6 @@ from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.tracing import collector_cluster, parse_collector, tracing
 from kvstore.extensions.mesh.envoy.names import CALL
 
-__all__ = ("Inbound", "Outbound", "SidecarContext", "bootstrap")
-
 _NETWORK: Final = "type.googleapis.com/envoy.extensions.filters.network."
 _HTTP: Final = "type.googleapis.com/envoy.extensions.filters.http."
 

@@ -22,8 +22,6 @@ from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
 from kvstore.model.checks.thresholds import CheckStatus
 
-__all__ = ("SidecarCheck", "listening_at", "read_listening")
-
 _LOG = logging.getLogger(__name__)
 _STARTING: Final = EnvoyState(CheckStatus.STARTING, "the application is not listening yet")
 

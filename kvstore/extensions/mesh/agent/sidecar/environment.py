@@ -17,8 +17,6 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.common_types import protocol_of
 
-__all__ = ("LOOPBACK", "UpstreamAddress", "variables")
-
 LOOPBACK: Final = "127.0.0.1"
 """The address on which applications with a sidecar listen."""
 _NEVER_BY_PROXY: Final = ("localhost", LOOPBACK, "127.0.0.0/8", "::1")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("CALLS_MAX", "PORT_STEP")
-
 CALLS_MAX: Final = 128
 """Maximum number of upstreams with a dedicated address. This many fit in one transaction."""
 PORT_STEP: Final = 10_000

@@ -33,15 +33,6 @@ from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upst
 from kvstore.extensions.mesh.common_types import application_ports
 from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
 
-__all__ = (
-    "UpstreamRoute",
-    "cluster_addresses",
-    "offset_port",
-    "allocate_upstreams",
-    "free_address",
-    "own_addresses",
-)
-
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
 _UNKNOWN: Final = 80

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
     from kvstore.extensions.mesh.agent.transparent.interception import Interception
 
-__all__ = ("Sidecar",)
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,8 +12,6 @@ from kvstore.extensions.mesh.agent.sidecar.limits import CALLS_MAX
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.model.names import ServiceName, ValidationError
 
-__all__ = ("Upstream", "check_mesh", "parse_upstreams")
-
 
 class Upstream(NamedTuple):
     """An upstream service or external host."""

@@ -26,8 +26,6 @@ from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe
 from kvstore.model.checks.target_policy import is_loopback
 from kvstore.model.checks.thresholds import ProbeResult
 
-__all__ = ("DedicatedNetwork", "NamespaceProber")
-
 _ETC: Final = Path("/etc")
 
 

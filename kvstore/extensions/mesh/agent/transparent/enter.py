@@ -10,8 +10,6 @@ import os
 import signal
 import sys
 
-__all__ = ("CLONE_NEWNET", "COMMAND", "main")
-
 COMMAND = (sys.executable, "-I", "-S", os.path.abspath(__file__))
 """Command prefix that runs this script."""
 CLONE_NEWNS = 0x00020000

@@ -47,8 +47,6 @@ from kvstore.extensions.mesh.names import (
 from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
 
-__all__ = ("Hosts", "UnknownServiceError", "ServiceEntryHosts")
-
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
 _FULL: Final = (".svc", f".svc.{DOMAIN}")

@@ -38,8 +38,6 @@ from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult
 
-__all__ = ("Interception",)
-
 _LOG = logging.getLogger(__name__)
 _PROBE_ADDRESSES: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses, used only for route lookups. No packets are sent."""

@@ -5,24 +5,6 @@ from __future__ import annotations
 from ipaddress import ip_network
 from typing import Final
 
-__all__ = (
-    "ANSWER_TTL_S",
-    "LISTENER_POLL_S",
-    "LISTENER_TIMEOUT_S",
-    "GROUP",
-    "FIREWALL_POLL_S",
-    "REFRESH_S",
-    "LISTEN_PORT",
-    "LOOKUP_TIMEOUT_S",
-    "NAMES_MAX",
-    "DNS_PORT",
-    "NAME_SERVER",
-    "PORTS_MAX",
-    "DNS_TIMEOUT_S",
-    "SETUP_S",
-    "VIRTUAL",
-)
-
 VIRTUAL: Final = ip_network("240.240.0.0/16")
 """Reserved range for the virtual addresses of upstreams, as in Istio."""
 LISTEN_PORT: Final = 15_001

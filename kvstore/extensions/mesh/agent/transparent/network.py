@@ -19,8 +19,6 @@ from typing import Any, Final, TypeVar
 from kvstore.extensions.mesh.agent.transparent.enter import CLONE_NEWNET
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed, run_tools
 
-__all__ = ("NetworkNamespace",)
-
 T = TypeVar("T")
 _MIGRATE: Final = Path("/proc/sys/net/ipv4/tcp_migrate_req")
 _UNPRIVILEGED_PORTS: Final = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")

@@ -12,8 +12,6 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.transparent.limits import SETUP_S
 from kvstore.model.checks.probes import run_command
 
-__all__ = ("failed", "run_tools")
-
 _TOOLS: Final = {"ip": "iproute2", "nft": "nftables"}
 """Required tools and their Debian packages."""
 _SYSTEM: Final = ("/usr/sbin", "/sbin")

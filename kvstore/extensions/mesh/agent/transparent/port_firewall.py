@@ -30,8 +30,6 @@ from kvstore.extensions.mesh.agent.transparent.limits import FIREWALL_POLL_S
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed
 from kvstore.extensions.mesh.agent.transparent.rules import host_rules
 
-__all__ = ("PortFirewall", "local_networks")
-
 _LOG = logging.getLogger(__name__)
 
 

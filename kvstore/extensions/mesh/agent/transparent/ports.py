@@ -7,8 +7,6 @@ from collections.abc import Iterable
 
 from kvstore.agent.config import ConfigError, OpenPort, check_port
 
-__all__ = ("parse_excluded_ports", "parse_host_ports")
-
 
 def parse_excluded_ports(values: Iterable[str]) -> tuple[OpenPort, ...]:
     """Parses lists such as `9090,53/udp`. Raises ConfigError."""

@@ -25,8 +25,6 @@ from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.mesh.agent.transparent.hosts import UnknownServiceError
 from kvstore.extensions.mesh.agent.transparent.limits import ANSWER_TTL_S, DNS_TIMEOUT_S
 
-__all__ = ("Find", "Resolver")
-
 _LOG = logging.getLogger(__name__)
 _PORT: Final = 53
 _LENGTH_BYTES: Final = 2

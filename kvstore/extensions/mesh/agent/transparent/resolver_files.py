@@ -9,8 +9,6 @@ from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
 from kvstore.extensions.mesh.agent.transparent.limits import NAME_SERVER
 from kvstore.extensions.mesh.names import DOMAIN
 
-__all__ = ("name_servers", "resolv_conf", "switch_conf")
-
 _LOCAL_SOURCES: Final = ("files", "myhostname")
 """NSS sources that resolve names locally."""
 _SEARCHED_MAX: Final = 6

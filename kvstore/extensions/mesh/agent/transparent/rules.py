@@ -41,9 +41,6 @@ from kvstore.extensions.mesh.agent.transparent.limits import (
     VIRTUAL,
 )
 
-__all__ = ("NamespaceConfig", "commands", "host_rules", "rules", "shared_commands", "shared_rules")
-
-
 _DNS_REDIRECT: Final = f"dnat ip to {NAME_SERVER}:53"
 _RESET: Final = "meta l4proto tcp reject with tcp reset"
 _ALWAYS_LOCAL: Final = ("0.0.0.0/32", "127.0.0.0/8", "::/128", "::1/128", "::ffff:0:0/96")

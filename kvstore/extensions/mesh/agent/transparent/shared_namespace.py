@@ -24,8 +24,6 @@ from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult
 
-__all__ = ("SharedNetwork",)
-
 _HOST_ONLY_SYSCTL: Final = Path("/proc/sys/net/core/bpf_jit_enable")
 """This sysctl exists only in the host's initial network namespace."""
 

@@ -26,8 +26,6 @@ from kvstore.extensions.mesh.quotas.records import plan_json
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.quotas.file import KeyReader
 
-__all__ = ("apply",)
-
 
 @gateway.command(
     cls=ServiceCommand,

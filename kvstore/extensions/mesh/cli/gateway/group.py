@@ -13,8 +13,6 @@ from kvstore.cli.options import ClientGroup
 from kvstore.client.call import Unary
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("call_if_supported", "gateway", "unacknowledged_warning")
-
 
 @click.group(
     cls=ClientGroup,

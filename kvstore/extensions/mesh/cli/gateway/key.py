@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.cli.gateway.group import (
 )
 from kvstore.extensions.mesh.quotas.records import client_json
 
-__all__ = ("key",)
-
 _plan = click.option(
     "--plan", required=True, metavar="NAME", help="Usage plan to assign to the client."
 )

@@ -21,8 +21,6 @@ from kvstore.extensions.mesh.cli.gateway.group import (
 )
 from kvstore.extensions.mesh.quotas.records import UNITS, limits_of_message, plan_json
 
-__all__ = ("describe_plan", "plan")
-
 _CALLS = click.IntRange(min=1)
 _UNITS = ("second", "minute", "day")
 _QUOTA = re.compile(r"([^=]+)=([0-9]+)/(?:per_)?([a-z]+)")

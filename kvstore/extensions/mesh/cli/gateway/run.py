@@ -39,8 +39,6 @@ from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 
-__all__ = ("run",)
-
 _SERVICE = "gateway"
 _ANY_ADDRESS = ("0.0.0.0", "::")
 _TCP_PORTS = "20000-20999"

@@ -15,8 +15,6 @@ from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.quotas.records import usage_json
 
-__all__ = ("usage",)
-
 
 @gateway.command(
     cls=ServiceCommand,

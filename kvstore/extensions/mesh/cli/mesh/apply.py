@@ -29,8 +29,6 @@ from kvstore.extensions.mesh.cli.json_output import message_to_dict
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 from kvstore.pb import mesh_pb2 as pb
 
-__all__ = ("apply", "delete", "diff")
-
 _NAMESPACE = "Namespace for resources that do not specify one."
 
 

@@ -17,8 +17,6 @@ from kvstore.cli.service_output.present import print_result
 from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 
-__all__ = ("ca",)
-
 _FILE = click.Path(dir_okay=False, exists=True, path_type=Path)
 _overlap = click.option(
     "--overlap",

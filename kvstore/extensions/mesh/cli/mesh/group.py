@@ -6,8 +6,6 @@ import click
 
 from kvstore.cli.options import ClientGroup
 
-__all__ = ("mesh",)
-
 
 @click.group(
     cls=ClientGroup,

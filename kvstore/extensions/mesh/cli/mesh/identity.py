@@ -19,7 +19,6 @@ from kvstore.extensions.mesh.cli.mesh.group import mesh
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
 
-__all__ = ("identity",)
 
 _LOG = logging.getLogger(__name__)
 

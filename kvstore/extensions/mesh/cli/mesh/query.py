@@ -31,8 +31,6 @@ from kvstore.extensions.mesh.cli.json_output import message_to_dict, resources_j
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 from kvstore.extensions.mesh.cli.request_options import request_of, request_options
 
-__all__ = ("explain", "get", "lint")
-
 
 @mesh.command(
     cls=YamlCommand,

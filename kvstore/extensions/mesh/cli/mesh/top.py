@@ -19,7 +19,6 @@ from kvstore.extensions.mesh.cli.mesh.group import mesh
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.traffic_stats import TrafficReports
 
-__all__ = ("top",)
 
 _LEASE_S = 10
 """How long agents keep reporting after this command is killed."""

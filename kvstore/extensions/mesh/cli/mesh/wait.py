@@ -23,8 +23,6 @@ from kvstore.extensions.mesh.cli.json_output import resources_json
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 from kvstore.extensions.mesh.status.summary import CONDITION_TYPES, summarize, unmet
 
-__all__ = ("wait",)
-
 _POLL_S: Final = 0.25
 _TYPES_BY_KIND: Final = {
     "GatewayClass": ("Accepted",),

@@ -10,8 +10,6 @@ from kvstore.extensions.mesh.envoy.node_metadata import Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.gateway import ServerTlsMode
 
-__all__ = ("policies_of", "request_rules_of")
-
 _MUTUAL: Final = frozenset((ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL))
 """The modes that require a client certificate."""
 

@@ -20,8 +20,6 @@ from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.routing import VirtualService
 
-__all__ = ("ClientCertificates", "split_cluster_name")
-
 _MARK: Final = "|as="
 
 

@@ -62,18 +62,6 @@ from kvstore.extensions.mesh.envoy.messages import (
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.request_rules import composite_filter, set_action
 
-__all__ = (
-    "BODY_FILTER",
-    "NO_ROUTE",
-    "RATE_LIMITED_REPLY",
-    "RETRY_HEADER",
-    "REPLIES",
-    "body_limit",
-    "gateway_manager",
-    "limit_body",
-    "retry_filter",
-)
-
 BODY_FILTER: Final = "body_limit"
 _BODY_LIMIT: Final = (
     "type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit"

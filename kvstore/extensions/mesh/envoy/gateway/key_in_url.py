@@ -26,8 +26,6 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER
 from kvstore.extensions.mesh.envoy.messages import packed, struct
 
-__all__ = ("URL_FILTER", "key_from_url", "take_from_url")
-
 URL_FILTER: Final = "key_in_url"
 _SCRIPT: Final = Template("""
 function envoy_on_request(handle)

@@ -54,18 +54,6 @@ from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, pa
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER
 from kvstore.extensions.mesh.envoy.node_metadata import GatewaySettings
 
-__all__ = (
-    "AHEAD_FILTER",
-    "NEEDS_CHECK",
-    "KEY_HEADER",
-    "NEVER_AHEAD",
-    "NO_KEY",
-    "ahead",
-    "key_check_filters",
-    "require_key",
-    "require_no_key",
-)
-
 _MEMBERS: Final = "discovery"
 """The bootstrap cluster through which a gateway reaches the members."""
 KEY_HEADER: Final = "x-api-key"

@@ -65,8 +65,6 @@ from kvstore.extensions.mesh.precedence import hosts_of
 from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.routing import Target, weighted_targets
 
-__all__ = ("gateway_listener", "datagram_listener")
-
 _HTTP: Final = ("h2", "http/1.1")
 """The ALPN protocols offered to clients."""
 _OWN: Final = ServerTls(mode=ServerTlsMode.SIMPLE)

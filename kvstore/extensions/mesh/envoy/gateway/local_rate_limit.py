@@ -31,8 +31,6 @@ from kvstore.extensions.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
 from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.routing import VirtualService
 
-__all__ = ("add_rate_limits", "add_token_buckets", "rate_limit_filter")
-
 _FILTER: Final = "envoy.filters.http.local_ratelimit"
 _ALL, _EACH = "document", "document_by_address"
 _ADDRESS: Final = "masked_remote_address"

@@ -35,8 +35,6 @@ from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import packed
 
-__all__ = ("normalize_hosts", "normalize_route", "path_filter")
-
 _FILTER: Final = "normalize_path"
 _SCRIPT: Final = """
 function envoy_on_request(handle)

@@ -24,8 +24,6 @@ from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import selected
 
-__all__ = ("GatewayPort", "BoundServer", "gateway_ports_of")
-
 _WELL_KNOWN_PORTS: Final = {80: False, 443: True}
 """The well-known ports, and whether each uses TLS."""
 _SOCKET_FILE: Final = "unix://"

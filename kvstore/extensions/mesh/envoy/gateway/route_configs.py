@@ -62,15 +62,6 @@ from kvstore.extensions.mesh.precedence import routes_for, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
 from kvstore.model.names import ServiceName
 
-__all__ = (
-    "Naming",
-    "DefaultHost",
-    "closed_table",
-    "fixed_names",
-    "gateway_table",
-    "default_host",
-)
-
 _HTTPS: Final = 443
 
 

@@ -48,24 +48,6 @@ from kvstore.extensions.mesh.path_normalization import (
 from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
 
-__all__ = (
-    "AMBIGUOUS_PATH",
-    "GatewayRoutes",
-    "RouteEntry",
-    "is_split",
-    "merged_routes",
-    "misdirected",
-    "no_route",
-    "no_route_for_head",
-    "services_of",
-    "to_https",
-    "too_large",
-    "under_maintenance",
-    "unknown_host",
-    "longest_first",
-    "is_catch_all",
-)
-
 AMBIGUOUS_PATH: Final = "ambiguous_path"
 """The name of the route that takes a host's requests before their paths are normalized."""
 _UNKNOWN_LENGTH: Final = (

@@ -51,8 +51,6 @@ from kvstore.extensions.mesh.envoy.request_rules import (
 )
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 
-__all__ = ("secure_table", "security_filters")
-
 _ANY_REQUEST: Final = RouteMatch(prefix="/")
 _NO_ROUTE: Final = (no_route_for_head(), no_route())
 

@@ -36,8 +36,6 @@ from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
 from kvstore.extensions.mesh.envoy.tls import AUTHORITIES, agent_secret, named
 from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
 
-__all__ = ("SECRET", "downstream_tls", "secret_of")
-
 SECRET: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
 _CERTIFICATE: Final = "certificate"
 _MUTUAL: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL)

@@ -9,8 +9,6 @@ from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import authorization_policies_of
 
-__all__ = ("unserved_listeners",)
-
 
 def unserved_listeners(
     policies: Policies, client: XdsClient, rejected: Mapping[str, str], active: Container[str]
