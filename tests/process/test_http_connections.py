@@ -6,6 +6,7 @@ import base64
 import http.client
 import json
 import re
+import signal
 import socket
 import ssl
 import threading
@@ -208,6 +209,38 @@ def test_streams_and_lock_requests_end_with_their_client(member: Member) -> None
         assert sock.recv(1, socket.MSG_PEEK) == b"H"
         until(lambda: contenders() == "2")
     until(lambda: contenders() == "1", "the disconnected client leaves the queue")
+
+
+@pytest.mark.parametrize("api", ["lock/lock", "election/campaign", "consul"])
+def test_a_client_that_gave_up_on_a_stalled_member_gets_no_lock(member: Member, api: str) -> None:
+    lease = member.call("client", "POST /v3/lease/grant", {"TTL": 600})[0]["ID"]
+    session = member.call("consul", "PUT /v1/session/create", {})[0]["ID"]
+    process = member.server.process
+    assert process is not None
+
+    def acquire(name: str) -> socket.socket:
+        if api == "consul":
+            data = request(f"PUT /v1/kv/locks/{name}?acquire={session}")
+        else:
+            data = request(f"POST /v3/{api}", {"name": b64(f"{api}/{name}"), "lease": lease})
+        return member.send("consul" if api == "consul" else "client", data, half_close=True)
+
+    def holders() -> int:
+        if api == "consul":
+            return len(member.call("consul", "GET /v1/kv/locks/?keys")[0])
+        keys = {"key": b64(f"{api}/"), "range_end": b64(f"{api}0")}
+        return int(member.call("client", "POST /v3/kv/range", keys)[0]["count"])
+
+    assert read_all(acquire("half-closed")).startswith(OK)
+    for number in range(10):
+        process.send_signal(signal.SIGSTOP)
+        try:
+            acquire(str(number)).close()
+        finally:
+            process.send_signal(signal.SIGCONT)
+        holders()
+    assert read_all(acquire("later")).startswith(OK)
+    assert holders() == 2
 
 
 def put_large_values(member: Member) -> bytes:

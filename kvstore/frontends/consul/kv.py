@@ -15,6 +15,7 @@ from kvstore.frontends.consul.lookups import serialize
 from kvstore.frontends.consul.request import ConsulRequest
 from kvstore.frontends.consul.response import ConsulResult, bytes_of
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.consul_keys import ConsulEntry, key_text
 
@@ -106,6 +107,8 @@ class KvEndpoints:
         elif req.has("release"):
             verb, session = "unlock", req.text("release")
         value = await req.body(limits.VALUE_BYTES_MAX)
+        if verb == "lock":
+            await rule_out_disconnect(req.request)
         return await self._change(KvOperation(verb, key, value, flags, expected_index, session))
 
     async def delete(self, req: ConsulRequest) -> ConsulResult:

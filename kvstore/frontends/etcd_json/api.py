@@ -32,7 +32,7 @@ from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
-from kvstore.frontends.http.half_close import ACQUIRES
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.security.settings import certificate_user
 
 __all__ = ("EtcdJsonApi",)
@@ -101,8 +101,6 @@ class EtcdJsonApi(HttpApi):
             return await self._serve_websocket(request, route)
         if request.method != "POST":
             raise _NOT_POST
-        if path in _ACQUIRING_PATHS:
-            request[ACQUIRES] = True
         return await self._call(request, route)
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
@@ -113,6 +111,8 @@ class EtcdJsonApi(HttpApi):
             payload = await self._payload(route, await self._bodies.read(request, caller))
         if not isinstance(method, UnaryMethod):
             return await self._stream(request, route, caller, payload)
+        if request.path.endswith(_ACQUIRING_PATHS):
+            await rule_out_disconnect(request)
         result = await self._calls.unary(method, payload, caller)
         if len(result) <= limits.CHUNK_BYTES:
             text = write(route.response.FromString(result))

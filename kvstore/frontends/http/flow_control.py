@@ -85,7 +85,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self._held: list[Buffer] = []
         self._buffered = 0
         """The bytes in the lower transport's buffer that have been charged."""
-        self._full = self._closing = False
+        self._full = self._closing = self.has_eof = False
         self._timer: asyncio.TimerHandle | None = None
         """Set while the connection is blocked."""
         self._written_early = 0
@@ -108,6 +108,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self._protocol.connection_made(self)
 
     def eof_received(self) -> bool:
+        self.has_eof = True
         self._lower.pause_reading()  # TLS reports the end of its input before the socket does
         if not self._protocol.eof_received():
             self.close()

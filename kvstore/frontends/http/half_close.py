@@ -18,7 +18,7 @@ from aiohttp import web
 
 from kvstore.frontends.http.flow_control import FlowControl
 
-__all__ = ("ACQUIRES", "Phase", "serve_half_closed")
+__all__ = ("ACQUIRES", "Phase", "rule_out_disconnect", "serve_half_closed")
 
 ACQUIRES: Final = web.RequestKey("acquires", bool)
 """Marks a request that waits for a lock, which a disconnected client must not get. It is probed
@@ -41,6 +41,17 @@ class Phase(Enum):
     ACQUIRING = auto()
     """The same, but the request is marked with `ACQUIRES`."""
     RESPONDING = auto()
+
+
+async def rule_out_disconnect(request: web.Request) -> None:
+    """Marks a lock request, and gives the probe time to cancel it if its input has already ended.
+
+    Otherwise a client that gave up on a stalled member would get a lock that is free.
+    """
+    request[ACQUIRES] = True
+    await asyncio.sleep(0)  # the end of the input is read one iteration after the request
+    if isinstance(request.transport, FlowControl) and request.transport.has_eof:
+        await asyncio.sleep(GRACE_S)
 
 
 async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]) -> None:
