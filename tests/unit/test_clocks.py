@@ -39,6 +39,8 @@ ALLOWED = {
     "kvstore/cli/doctor/collection.py": 1,
     "kvstore/cli/doctor/probe.py": 2,
     "kvstore/cli/doctor/scraping.py": 2,
+    # grpcio takes the deadline for connecting as a time of day.
+    "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/replays.py": 1,
     # Spans have timestamps.

@@ -65,7 +65,7 @@ def test_get_shows_the_reason_and_the_cause(member: MemberThread) -> None:
     [
         ("gtw edge --for condition=accepted", 0, "KubernetesGateway shop/edge condition met"),
         ("httproute typo --for Accepted=False", 0, "condition met"),
-        ("gtw edge --for Accepted --for Programmed", 1, "Programmed=False (Pending): no healthy"),
+        ("gtw edge --for Accepted --for Programmed", 1, "Programmed=False (Pending): no gateway"),
         ("gtw/edge httproute/typo --for Accepted", 1, "HTTPRoute shop/typo: Gateway edge, x"),
         ("gtw edge", 1, "timed out after 0s"),
         ("gtw other", 1, "KubernetesGateway shop/other not found"),

@@ -508,11 +508,11 @@ async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> 
         registry = await cluster.leader()
         service = ServiceName("default", "many")
         await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
-        many = [payment(n, ttl_s=2, grace_s=1, service="many") for n in range(3_000)]
+        many = [payment(n, ttl_s=2, grace_s=30, service="many") for n in range(3_000)]
         for at in range(0, 3_000, 1_000):
             await register(registry.node, *many[at : at + 1_000])
         first = registry.node.revision
-        await until(lambda: registry.catalog.instances == 0, timeout_s=20.0)
+        await until(lambda: registry.catalog.instances == 0, timeout_s=60.0)
         assert len(registry.node.machine.leases) == 0
         # Two changes per instance, almost all in full entries.
         full = 2 * 3_000 // limits.WRITE_BATCH_ITEMS

@@ -239,15 +239,16 @@ def test_stalled_client_times_out_without_blocking_others(
     wait_for_log: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_S", 1_000)
     alice = client_context(ca.file, ca.issue("alice"))
-    with (
-        step.open(settings_of(ca, own)) as port,
-        socket.create_connection(("127.0.0.1", port), timeout=20) as stalled,
-    ):
-        stalled.sendall(b"\x16\x03\x01\x02\x00")
-        assert connect(port, alice)[0] == b"hello alice\n"
-        assert is_closed(stalled)
+    with step.open(settings_of(ca, own)) as port:
+        with socket.create_connection(("127.0.0.1", port), timeout=20) as stalled:
+            stalled.sendall(b"\x16\x03\x01\x02\x00")
+            assert connect(port, alice)[0] == b"hello alice\n"
+            monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_S", 0.3)
+            with socket.create_connection(("127.0.0.1", port), timeout=20) as expiring:
+                expiring.sendall(b"\x16\x03\x01\x02\x00")
+                assert is_closed(expiring)
         wait_for_log("did not complete the handshake within 0.3 s")
 
 

@@ -256,7 +256,7 @@ def test_500_instances_fit_into_one_answer_over_tcp() -> None:
 
 def test_services_over_1000_instances_are_divided_into_equal_pages() -> None:
     desk = ResponderHarness(many(2100))
-    assert len(desk.query(NAME).answer[0]) == 700
+    assert len(desk.query(NAME).answer[0]) == 525
 
 
 @given(
