@@ -211,7 +211,7 @@ def test_streams_and_lock_requests_end_with_their_client(member: Member) -> None
     until(lambda: contenders() == "1", "the disconnected client leaves the queue")
 
 
-@pytest.mark.parametrize("api", ["lock/lock", "election/campaign", "consul"])
+@pytest.mark.parametrize("api", ["lock/lock", "election/campaign", "kv", "txn"])
 def test_a_client_that_gave_up_on_a_stalled_member_gets_no_lock(member: Member, api: str) -> None:
     lease = member.call("client", "POST /v3/lease/grant", {"TTL": 600})[0]["ID"]
     session = member.call("consul", "PUT /v1/session/create", {})[0]["ID"]
@@ -219,15 +219,18 @@ def test_a_client_that_gave_up_on_a_stalled_member_gets_no_lock(member: Member, 
     assert process is not None
 
     def acquire(name: str) -> socket.socket:
-        if api == "consul":
-            data = request(f"PUT /v1/kv/locks/{name}?acquire={session}")
+        if api == "kv":
+            data = request(f"PUT /v1/kv/locks-kv/{name}?acquire={session}")
+        elif api == "txn":
+            lock = {"Verb": "lock", "Key": f"locks-txn/{name}", "Session": session}
+            data = request("PUT /v1/txn", [{"KV": lock}])
         else:
             data = request(f"POST /v3/{api}", {"name": b64(f"{api}/{name}"), "lease": lease})
-        return member.send("consul" if api == "consul" else "client", data, half_close=True)
+        return member.send("client" if "/" in api else "consul", data, half_close=True)
 
     def holders() -> int:
-        if api == "consul":
-            return len(member.call("consul", "GET /v1/kv/locks/?keys")[0])
+        if "/" not in api:
+            return len(member.call("consul", f"GET /v1/kv/locks-{api}/?keys")[0])
         keys = {"key": b64(f"{api}/"), "range_end": b64(f"{api}0")}
         return int(member.call("client", "POST /v3/kv/range", keys)[0]["count"])
 

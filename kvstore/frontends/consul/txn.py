@@ -26,6 +26,7 @@ from kvstore.frontends.consul.response import ConsulResult, bytes_of, to_api_err
 from kvstore.frontends.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
@@ -58,6 +59,8 @@ class TxnEndpoint:
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
+        if any(each.verb == "lock" for _, each in keys):
+            await rule_out_disconnect(req.request)
         others = [
             (at, each) for at, each in enumerate(operations) if isinstance(each, ObjectOperation)
         ]
