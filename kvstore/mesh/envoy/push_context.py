@@ -187,7 +187,9 @@ class TranslationContext:
 
     def any_instance(self, name: ServiceName) -> Instance | None:
         """Returns the oldest instance of a service. Instances normally share the same ports."""
-        return next(iter(self.instances(name)), None)
+        self._services.add(name)
+        service = self.push.services.get(name)
+        return min(() if service is None else service.instances(), key=INSTANCE_ORDER, default=None)
 
     def matching(self, namespace: str, labels: Labels) -> list[Instance]:
         """Returns the instances in a namespace that have all these labels, oldest first."""
