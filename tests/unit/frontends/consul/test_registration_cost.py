@@ -38,12 +38,14 @@ def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> li
     return rounds
 
 
-@on_loop
+@on_leaping_loop
 async def test_writes_and_reads_per_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path) as api:
         registry = await api.opened.world.leader()
+        # A leader needs a read round while its own startup entries are committed but not applied.
+        await asyncio.sleep(5)
         rounds = count_read_rounds(registry, monkeypatch)
 
         async def cost(request: dict[str, Any]) -> tuple[int, int]:

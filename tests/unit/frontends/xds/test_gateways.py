@@ -60,7 +60,10 @@ async def test_gateway_tracks_services_and_configuration(tmp_path: Path) -> None
         assert await client.take("RouteConfiguration") == [TABLE]
         # A new service's clusters and endpoints are sent before its route.
         await register(member, "order")
-        assert sorted(await client.take("Cluster")) == both("order")
+        clusters = await client.take("Cluster")
+        if len(clusters) == 1:  # a time slice ended between the two builds
+            clusters += await client.take("Cluster")
+        assert sorted(clusters) == both("order")
         await client.send("ClusterLoadAssignment", endpoints("order"))
         assert await client.take("ClusterLoadAssignment") == [endpoints("order")]
         response = await client.receive()
