@@ -37,6 +37,8 @@ ALLOWED = {
     # `kvstore doctor` compares the members' clocks with this host's, and reports expiry dates.
     "kvstore/extensions/doctor/collection.py": 1,
     "kvstore/extensions/doctor/probe.py": 4,
+    # grpcio takes the deadline for connecting as a time of day.
+    "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/replays.py": 1,
     # Spans have timestamps.

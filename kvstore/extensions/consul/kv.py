@@ -16,6 +16,7 @@ from kvstore.extensions.consul.model.keys import ConsulEntry, key_text
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, bytes_of
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _NUMBER_MAX: Final = (1 << 64) - 1
@@ -104,6 +105,8 @@ class KvEndpoints:
         elif req.has("release"):
             verb, session = "unlock", req.text("release")
         value = await req.body(limits.VALUE_BYTES_MAX)
+        if verb == "lock":
+            await rule_out_disconnect(req.request)
         return await self._change(KvOperation(verb, key, value, flags, expected_index, session))
 
     async def delete(self, req: ConsulRequest) -> ConsulResult:

@@ -41,6 +41,17 @@ class Phase(Enum):
     RESPONDING = auto()
 
 
+async def rule_out_disconnect(request: web.Request) -> None:
+    """Marks a lock request, and gives the probe time to cancel it if its input has already ended.
+
+    Otherwise a client that gave up on a stalled member would get a lock that is free.
+    """
+    request[ACQUIRES] = True
+    await asyncio.sleep(0)  # the end of the input is read one iteration after the request
+    if isinstance(request.transport, FlowControl) and request.transport.has_eof:
+        await asyncio.sleep(GRACE_S)
+
+
 async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]) -> None:
     """Closes the connection once it has no request, or its client turns out to have disconnected.
 
