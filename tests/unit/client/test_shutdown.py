@@ -175,18 +175,22 @@ def test_client_survives_failure_to_start_a_thread(
 ) -> None:
     """Leases and caches must survive a container temporarily reaching its process limit."""
     with Client(server.target) as client:
-        lease, tree = client.lease(2), client.tree_cache("t/").start()
+        lease, start = client.lease(2), threading.Thread.start
+        # While a watch is open, grpcio needs no new thread, so the limit must precede the watch.
+        refused = {"kvstore-watch": threading.Event(), "kvstore-keepalive": threading.Event()}
 
         def refuse(thread: threading.Thread) -> None:
-            if thread.name.startswith("asyncio"):
-                return start(thread)  # a thread of the server
-            refused.set()
+            caller = refused.get(threading.current_thread().name)
+            if caller is None:
+                return start(thread)
+            caller.set()
             raise RuntimeError("can't start new thread")
 
-        start, refused = threading.Thread.start, threading.Event()
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
-            assert refused.wait(TIMEOUT_S)  # triggered by a lease renewal
+            tree = client.tree_cache("t/").start()
+            assert all(event.wait(TIMEOUT_S) for event in refused.values())
+            refused[threading.current_thread().name] = threading.Event()
             with pytest.raises(UnavailableError, match="cannot start a thread"):
                 client.watch("k")
         assert not lease.wait_lost(3)
