@@ -99,7 +99,7 @@ share of the weight, even if that share fails:
 | exists, but has no ready endpoint | 503 | `UNAVAILABLE` | connection closed | dropped |
 
 - **A service outlives its last instance** for as long as the
-  [history](../tutorials/service-discovery.md#history) has
+  [history](service-registry.md#history) has
   it, up to seven days. Clients get a 503, which they may retry, during a crash or a redeployment.
   For a 503 before the first registration, apply a Service resource.
 - **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
