@@ -5,12 +5,15 @@ Links in the Markdown files are relative to the repository, so that they also wo
 
 from __future__ import annotations
 
+import ast
 import posixpath
 import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
@@ -27,9 +30,49 @@ SITE_PATHS = {
 }
 """Pages whose path in the site is not their path under docs/."""
 
-API_PAGES = {
-    "client": ["kvstore.client"],
-    "registry": ["kvstore.client.registry"],
+TOPIC_PAGES = {
+    "kvstore.client": {
+        "client": ("Client", "Client"),
+        "async-client": ("AsyncClient", "AsyncClient"),
+        "keys": (
+            "Keys and transactions",
+            (
+                "KeyValue RangeResult PutResult DeleteResult Header SortOrder SortTarget keys "
+                "BoundTxn AsyncBoundTxn txn TxnResult"
+            ),
+        ),
+        "watches": (
+            "Watches and leases",
+            (
+                "Watch AsyncWatch WatchResponse Event EventType WatchFilter "
+                "Lease AsyncLease LeaseInfo LeaseTimes LeaseList"
+            ),
+        ),
+        "coordination": ("Locks and coordination", "Lock Election blocking recipes"),
+        "async-coordination": ("Locks and coordination with asyncio", "AsyncLock aio"),
+        "cluster": ("Cluster maintenance and custom calls", "values call"),
+        "client-errors": ("Client errors", "KvError errors"),
+    },
+    "kvstore.client.registry": {
+        "registry": ("Service registry", "Registry Registration Resolver blocking registration"),
+        "async-registry": ("Service registry with asyncio", "AsyncRegistry aio"),
+        "instances": ("Instances and registry results", "Instance values results view"),
+        "balancing": (
+            "Load balancing and resilience",
+            (
+                "balancers channels retries deadlines failures breaker outliers bulkhead "
+                "limiter errors"
+            ),
+        ),
+    },
+}
+"""The pages of the large packages, each with its title and contents, in order.
+
+The contents are exported names, and submodules. A submodule stands for the names that the package
+imports from it and that no page lists individually.
+"""
+
+MODULE_PAGES = {
     "http-clients": [
         f"kvstore.integrations.{name}" for name in ("httpx", "requests", "aiohttp", "services")
     ],
@@ -39,7 +82,37 @@ API_PAGES = {
     "admin": [f"kvstore.client.{name}" for name in ("users", "secrets", "mesh", "gateway")],
     "errors": ["kvstore.errors"],
 }
-"""The modules that each page of the Python API reference documents."""
+"""The pages of the Python API reference that document whole modules."""
+
+
+def exported_names(package: str) -> dict[str, str]:
+    """Returns the names that a package imports from its submodules, each with its submodule."""
+    source = ROOT.joinpath(*package.split("."), "__init__.py").read_text(encoding="utf-8")
+    return {
+        alias.name: node.module.removeprefix(f"{package}.")
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.ImportFrom) and node.module
+        if node.module.startswith(f"{package}.")
+        for alias in node.names
+    }
+
+
+def api_pages() -> Iterator[tuple[str, str]]:
+    """Yields the name and the Markdown of each page of the Python API reference."""
+    for package, pages in TOPIC_PAGES.items():
+        exported = exported_names(package)
+        listed = {word for _, contents in pages.values() for word in contents.split()}
+        rest = {name: module for name, module in exported.items() if name not in listed}
+        if missing := [name for name, module in rest.items() if module not in listed]:
+            raise PluginError(f"no page documents {missing} of {package}; add them to TOPIC_PAGES")
+        for page, (title, contents) in pages.items():
+            names = []
+            for word in contents.split():
+                names += [word] if word in exported else [n for n in rest if rest[n] == word]
+            entries = (f"::: {package}.{n}\n    options: {{heading_level: 2}}" for n in names)
+            yield page, "\n\n".join((f"# {title}", *entries))
+    for page, modules in MODULE_PAGES.items():
+        yield page, "\n\n".join(f"::: {module}" for module in modules)
 
 
 def site_path(path: str) -> str:
@@ -81,8 +154,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
     command = [ROOT / ".venv/bin/python", ROOT / "scripts/cli_reference.py"]
     add("reference/commands.md", subprocess.check_output(command, text=True))
-    for name, modules in API_PAGES.items():
-        add(f"reference/api/{name}.md", "\n\n".join(f"::: {module}" for module in modules))
+    for name, content in api_pages():
+        add(f"reference/api/{name}.md", content)
     return files
 
 
