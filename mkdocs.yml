@@ -60,6 +60,7 @@ nav:
       - Security: security.md
       - Changelog: changelog.md
   - Tutorials:
+      - tutorials/getting-started.md
       - tutorials/service-discovery.md
       - tutorials/mesh-policies.md
       - tutorials/api-gateway.md
@@ -108,14 +109,27 @@ nav:
       - Python:
           - reference/python-client.md
           - reference/recipes.md
-          - kvstore.client: reference/api/client.md
-          - kvstore.client.registry: reference/api/registry.md
+      - Python API:
+          - reference/api/client.md
+          - reference/api/async-client.md
+          - reference/api/keys.md
+          - reference/api/watches.md
+          - reference/api/coordination.md
+          - reference/api/async-coordination.md
+          - reference/api/cluster.md
+          - reference/api/client-errors.md
+          - reference/api/registry.md
+          - reference/api/async-registry.md
+          - reference/api/instances.md
+          - reference/api/balancing.md
           - HTTP client integrations: reference/api/http-clients.md
           - Web framework integrations: reference/api/web.md
-          - kvstore.testing: reference/api/testing.md
-          - kvstore.client.recipes: reference/api/recipes.md
+          - Test clusters: reference/api/testing.md
+          - Recipe building blocks: reference/api/recipes.md
           - Administration modules: reference/api/admin.md
-          - kvstore.errors: reference/api/errors.md
+          - Server errors: reference/api/errors.md
+      - Service discovery:
+          - reference/service-registry.md
       - Protocols:
           - reference/http-api.md
           - reference/etcd-json-api.md
@@ -135,6 +149,8 @@ nav:
           - reference/capacity.md
   - Internals:
       - internals/architecture.md
+      - internals/design-decisions.md
+      - internals/extending.md
       - internals/reliability.md
       - Code walkthroughs:
           - internals/write-path.md

@@ -1,4 +1,4 @@
-"""Runs the commands in the README, the tutorials and the CLI overview, and checks their output.
+"""Runs the commands in the README, the tutorials and two reference pages, and checks their output.
 
 All tests share one cluster, started with the command from the service discovery tutorial.
 """
@@ -9,6 +9,7 @@ import json
 import os
 import re
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -36,6 +37,8 @@ SERVICES, CLI, README = (
     ROOT / "docs/reference/cli.md",
     ROOT / "README.md",
 )
+GETTING_STARTED = ROOT / "docs/tutorials/getting-started.md"
+REGISTRY = ROOT / "docs/reference/service-registry.md"
 MESH, GATEWAY = ROOT / "docs/tutorials/mesh-policies.md", ROOT / "docs/tutorials/api-gateway.md"
 
 
@@ -68,8 +71,49 @@ def client(terminals: Terminals) -> Iterator[Client]:
         yield client
 
 
+def test_getting_started(terminals: Terminals, client: Client) -> None:
+    page = Page(GETTING_STARTED)
+    for command in page.before("kvstore txn"):
+        terminals.run(command)
+    txn = page.take("kvstore txn")
+    assert terminals.run(txn).split() == ["SUCCESS", "OK", "OK"]
+    assert terminals.run(txn).split() == ["FAILURE", "app/color", "green"]
+
+    watch = terminals.begin(page.take("kvstore watch"))
+    for command in page.before("kvstore lease grant"):
+        terminals.run(command)
+    watch.expect_output()
+
+    grant = page.take("kvstore lease grant")
+    assert grant.output
+    shown_id, lease_id = grant.output[0].split()[1], terminals.run(grant).split()[1]
+    for command in page.before("kvstore lock"):
+        terminals.run(replace(command, text=command.text.replace(shown_id, lease_id)))
+
+    holder = terminals.begin(page.take("kvstore lock")).expect_output()
+    waiter = terminals.begin(page.take("kvstore lock"))
+    until(lambda: len(client.get_prefix("migration/").kvs) == 2, "the second command waits")
+    assert not waiter.text()
+    holder.finish()
+    waiter.wait()
+    waiter.expect_output().kill()
+
+    (source,) = re.findall(r"^```python\n(.*?)^```", page.text, re.DOTALL | re.MULTILINE)
+    (terminals.directory / "payment.py").write_text(terminals.map_ports(source))
+    watch = terminals.begin(page.take("kvstore watch"))
+    start = page.take("python")
+    service = terminals.begin(replace(start, text=start.text.replace("python", sys.executable)))
+    service.expect_output()
+    watch.expect_output(3)
+    service.kill()
+    watch.expect_output()
+    terminals.finish()
+    assert not page.rest()
+
+
 def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> None:
-    page = Page(SERVICES)
+    """The registry's reference page continues the tutorial, so its commands run here too."""
+    page, reference = Page(SERVICES), Page(REGISTRY)
     page.take("kvstore local")
     terminals.begin(page.take("kvstore service register payment")).expect_output()
     victim = terminals.begin(page.take("kvstore service register payment")).expect_output()
@@ -83,10 +127,10 @@ def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> Non
 
     client.registry.register_instance(instance("cart", "cart-1", ttl_s=60))
     with Screen(terminals, page.take("kvstore service top"), width=90, height=20) as screen:
-        healthy = check_json_output(page, terminals)
+        healthy = check_json_output(reference, terminals)
         victim.kill()
         killed = time.time()
-        run_while_unhealthy(page, terminals)
+        run_while_unhealthy(reference, terminals)
         watch.expect_output()
         marked_down_at = datetime.fromisoformat(watch.text().split("\n")[4].split()[0]).timestamp()
         assert 5 < marked_down_at - killed < 20
@@ -94,18 +138,19 @@ def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> Non
         screen.press(b"q")
         screen.ends()
     watch.finish()
+    assert not page.rest()
     until(lambda: '"left":true' in healthy.text())
-    terminals.run(page.take("kvstore service history"))
+    terminals.run(reference.take("kvstore service history"))
 
-    run_registration_methods(page, terminals, client)
+    run_registration_methods(reference, terminals, client)
     remote = instance("db", "db-1", ttl_s=3600)
     client.registry.register_instance(replace(remote, address="10.0.1.9"))
-    for command in page.before("kvstore service self-preservation confirm"):
+    for command in reference.before("kvstore service self-preservation confirm"):
         terminals.run(command)
     trigger_self_preservation(client, "gone")
-    terminals.run(page.take("kvstore service self-preservation confirm"))
+    terminals.run(reference.take("kvstore service self-preservation confirm"))
     trigger_self_preservation(client, "lost")
-    for command in page.rest():
+    for command in reference.rest():
         terminals.play(command)
     terminals.finish()
     for tool in terminals.missing:

@@ -84,6 +84,7 @@ FOREIGN_FLAGS = {
     *("--build", "--dns", "--dns-search", "--from-file", "--profile", "--unix-socket"),
     *("--init-groups", "--pdeathsig", "--regid", "--reuid"),
     *("--app-dir", "--chdir", "--graceful-timeout", "--lifespan", "--preload", "--workers"),
+    "--hello-name",  # the example in docs/internals/extending.md
 }
 LIBRARY_METRICS = {"process_resident_memory_bytes"}
 
@@ -249,9 +250,14 @@ def test_architecture_lists_every_package() -> None:
     listed = {ROOT / name for name in re.findall(r"^\| `(kvstore/\S+)/` \|", table, re.MULTILINE)}
     # If the table lists one subpackage of a package, it must list all of them.
     parents = {path.parent for path in listed}
-    assert len(parents) >= 3  # kvstore, the front ends and the store
+    assert parents >= {ROOT / "kvstore" / name for name in ("", "store", "frontends", "extensions")}
     packages = {path.parent for parent in parents for path in parent.glob("*/__init__.py")}
     assert packages == listed
+
+
+def test_architecture_is_short() -> None:
+    """Details belong in docstrings and in docs/internals."""
+    assert len(text_of(ROOT / "ARCHITECTURE.md").splitlines()) <= 200
 
 
 def anchors(path: Path) -> set[str]:
