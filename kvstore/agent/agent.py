@@ -36,8 +36,8 @@ from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
 
 if TYPE_CHECKING:
-    from kvstore.agent.metrics import MetricsServer
     from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
+    from kvstore.extensions.mesh.agent.metrics import MetricsServer
     from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
     from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
     from kvstore.extensions.mesh.agent.transparent.interception import Interception
@@ -332,8 +332,8 @@ class Agent:
         """Starts the metrics server if one is configured. Raises StartError."""
         if not self._config.metrics_listen:
             return None
-        await load("kvstore.agent.metrics")
-        from kvstore.agent.metrics import MetricsServer
+        await load("kvstore.extensions.mesh.agent.metrics")
+        from kvstore.extensions.mesh.agent.metrics import MetricsServer
 
         callers = {
             f"{each.config.service}.{each.config.namespace}": each.proxy.admin

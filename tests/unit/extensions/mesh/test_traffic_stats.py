@@ -19,7 +19,6 @@ from kvstore.agent.config import (
     parse_listen,
 )
 from kvstore.agent.exits import StartError
-from kvstore.agent.metrics import MetricsServer
 from kvstore.cli.service_output.columns import Style, columns
 from kvstore.client.values import KeyValue
 from kvstore.extensions.mesh.agent.envoy.admin import Admin
@@ -28,6 +27,7 @@ from kvstore.extensions.mesh.agent.envoy.tracing import (
     collector_cluster,
     parse_collector,
 )
+from kvstore.extensions.mesh.agent.metrics import MetricsServer
 from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
 from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame, table
 from kvstore.extensions.mesh.traffic_stats import (
