@@ -18,30 +18,22 @@ import signal
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.agent import restarting
+from kvstore.agent.addon import IsolatedNetwork, ProxyGroup, ServiceProxy, addons
 from kvstore.agent.child_process import ChildProcess
-from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
+from kvstore.agent.config import AgentConfig, ServiceConfig
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import HealthAggregator
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
-from kvstore.base.async_import import load
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
-
-if TYPE_CHECKING:
-    from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
-    from kvstore.extensions.mesh.agent.metrics import MetricsServer
-    from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
-    from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
-    from kvstore.extensions.mesh.agent.transparent.interception import Interception
-
 
 _LOG = logging.getLogger(__name__)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -70,14 +62,9 @@ class _Service:
         self.config = config
         self._extra_results = (restarting.CHECK_NAME,) if has_process and restarts else ()
         """Names of health results that do not come from configured checks."""
-        self._has_process = has_process
         self.process: ChildProcess | None = None
-        self.proxy: Sidecar | Gateway | None = None
+        self.proxy: ServiceProxy | None = None
         """The service's sidecar or gateway, if any."""
-        self.interception: Interception | None = None
-        """Set if the application's traffic is intercepted transparently."""
-        self.inherited: Callable[[], Sequence[int]] = tuple
-        """Returns the claims that keep the application's ports private if it outlives the agent."""
         self.id_lock = IdLock()
         self._client = client
         self._scheduler: Scheduler | None = None
@@ -103,43 +90,23 @@ class _Service:
             self.config = replace(self.config, id=id_)
             self._set_up(self.config, self.config, self.config.address)
 
-    async def open_proxy(
-        self,
-        *,
-        stop_with_agent: bool,
-        all_services: Iterable[ServiceConfig],
-        shared: SharedEnvoy | None,
-        agent_ports: Iterable[OpenPort] = (),
-    ) -> None:
-        """Starts the sidecar or gateway and waits until it is ready. Raises StartError.
+    async def open_proxy(self, groups: Iterable[ProxyGroup]) -> None:
+        """Starts the service's proxy, if any, and waits until it is ready. Raises StartError."""
+        for group in groups:
+            if proxy := await group.create(self.config):
+                self.proxy = proxy
+                await proxy.open()
+                self._set_up(proxy.registered, proxy.application, proxy.application_ip)
+                return
 
-        `all_services` are all of the agent's services. `shared` is their shared Envoy, if any.
-        """
-        if self.config.edge:
-            await load("kvstore.extensions.mesh.agent.gateway.gateway")
-            from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
+    @property
+    def interception(self) -> IsolatedNetwork | None:
+        """Set if the application's traffic is intercepted transparently."""
+        return self.proxy.interception if self.proxy else None
 
-            self.proxy = Gateway(self.config, self._client, stop_with_agent=stop_with_agent)
-        elif self.config.mesh:
-            await load("kvstore.extensions.mesh.agent.sidecar.sidecar")
-            if self.config.mesh.transparent:
-                await load("kvstore.extensions.mesh.agent.transparent.interception")
-            from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
-
-            sidecar = Sidecar(
-                self.config,
-                self._client,
-                stop_with_agent=stop_with_agent,
-                has_process=self._has_process,
-                local_services=all_services,
-                shared=shared,
-                agent_ports=agent_ports,
-            )
-            self.proxy, self.interception = sidecar, sidecar.interception
-            self.inherited = sidecar.claims.descriptors
-        if proxy := self.proxy:
-            await proxy.open()
-            self._set_up(proxy.registered, proxy.application, proxy.application_ip)
+    def inherited(self) -> Sequence[int]:
+        """Returns the claims that keep the application's ports private if it outlives the agent."""
+        return self.proxy.inherited() if self.proxy else ()
 
     def start(
         self, scheduler: Scheduler, confined: ConfinedProber | None = None
@@ -155,8 +122,7 @@ class _Service:
         self._scheduler = scheduler
         self.health.start(scheduler)
         if self.proxy:
-            report_issuers = partial(self.health.set_result, ISSUERS, CheckStatus.UP)
-            self.proxy.issuers.report(report_issuers)
+            self.proxy.report_issuers(partial(self.health.set_result, ISSUERS, CheckStatus.UP))
             tasks.append(
                 asyncio.create_task(self.proxy.monitor(self._report_status, self._update_metadata))
             )
@@ -187,12 +153,11 @@ class Agent:
         self, config: AgentConfig, client: AsyncClient, on_ready: Callable[[], None] | None = None
     ) -> None:
         """The services in `config` must have IDs and addresses. `on_ready` is called once all
-        Envoys accept connections."""
+        proxies accept connections."""
         self._config = config
         self._on_ready = on_ready
         self._client = client
-        self._shared: SharedEnvoy | None = None
-        """The Envoy shared by all applications, with `one_envoy`."""
+        self._proxy_groups: list[ProxyGroup] = []
         self._prober = Prober()
         self._processes: list[ChildProcess] = []
         self._services = [
@@ -212,33 +177,13 @@ class Agent:
         """The first shutdown signal received, which is forwarded to the applications."""
 
     async def _open_proxies(self) -> bool:
-        """Starts all Envoys. Returns False if a shutdown signal came first."""
-        stop_with_agent = self._config.stop_with_agent
-        if self._config.one_envoy:
-            try:
-                await load("kvstore.extensions.mesh.agent.shared_proxy.shared_envoy")
-            except ImportError:
-                text = "one_envoy requires the xds-protos package; run: pip install xds-protos"
-                raise StartError(AgentExit.FAILED, text) from None
-            from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
-
-            sharing = [each.config for each in self._services if each.config.mesh]
-            self._shared = SharedEnvoy(sharing, self._client, stop_with_agent=stop_with_agent)
-        agent_ports = []
-        if self._config.metrics_listen:
-            ip, port = parse_listen(self._config.metrics_listen)
-            # :: also accepts IPv4
-            agent_ports.append(OpenPort(port, "tcp", "" if ip == "::" else ip))
+        """Starts all proxies. Returns False if a shutdown signal came first."""
+        config = replace(self._config, services=tuple(each.config for each in self._services))
+        for addon in addons():
+            if group := await addon.proxies(config, self._client):
+                self._proxy_groups.append(group)
         tasks = [
-            asyncio.create_task(
-                each.open_proxy(
-                    stop_with_agent=stop_with_agent,
-                    all_services=[other.config for other in self._services],
-                    shared=self._shared,
-                    agent_ports=agent_ports,
-                )
-            )
-            for each in self._services
+            asyncio.create_task(each.open_proxy(self._proxy_groups)) for each in self._services
         ]
         opening = asyncio.gather(*tasks)
         try:
@@ -297,14 +242,14 @@ class Agent:
         self._install_signal_handlers()
         warn_of_exposure(self._config)
         scheduler = Scheduler(self._prober, eager=True)
-        metrics: MetricsServer | None = None
         try:
             await asyncio.gather(*(each.lock_id() for each in self._services))
             if not await self._open_proxies():
                 return AgentExit.STOPPED
             if self._on_ready:
                 self._on_ready()
-            metrics = await self._start_metrics()
+            for group in self._proxy_groups:
+                await group.start()
             self._make_processes()
             for process in self._processes:
                 await process.start()
@@ -314,33 +259,15 @@ class Agent:
             await self._stop_processes()
             return error.code
         finally:
-            if metrics:
-                await metrics.close()
             for each in self._services:
                 each.id_lock.release()
             await scheduler.close()
             await self._prober.close()
-            await asyncio.gather(*(each.proxy.close() for each in self._services if each.proxy))
-            if self._shared:
-                await self._shared.close()
+            await asyncio.gather(*(each.close() for each in self._proxy_groups))
         if code is not None:
             return code
         codes = [process.exit_code for process in self._processes]
         return next((each for each in codes if each), AgentExit.STOPPED)
-
-    async def _start_metrics(self) -> MetricsServer | None:
-        """Starts the metrics server if one is configured. Raises StartError."""
-        if not self._config.metrics_listen:
-            return None
-        await load("kvstore.extensions.mesh.agent.metrics")
-        from kvstore.extensions.mesh.agent.metrics import MetricsServer
-
-        callers = {
-            f"{each.config.service}.{each.config.namespace}": each.proxy.admin
-            for each in self._services
-            if each.proxy
-        }
-        return MetricsServer(parse_listen(self._config.metrics_listen), callers)
 
     async def _run_started(self, scheduler: Scheduler) -> int | None:
         """Registers the services and runs until shutdown. Returns the exit code, or None to use the

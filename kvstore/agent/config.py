@@ -5,15 +5,14 @@ from __future__ import annotations
 import ipaddress
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
-from kvstore.base.go_values import BadValueError, parse_duration, parse_size
-from kvstore.extensions.mesh.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
-from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
+from kvstore.base.extension import declared
+from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.model.checks.addresses import BadAddressError
 from kvstore.model.checks.addresses import split_address as split_host_and_ports
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
@@ -48,20 +47,11 @@ def _no_ports() -> dict[str, int]:
 class EnvoyConfig:
     """Resource limits for an Envoy."""
 
-    threads: int = WORKERS
-    connections: int = CONNECTIONS_MAX
-    memory_bytes: int = HEAP_BYTES_MAX
-
-
-def envoy_memory(text: str) -> int:
-    """Parses an Envoy memory limit such as `512MiB`. Raises ConfigError."""
-    try:
-        size = parse_size(text)
-    except BadValueError as error:
-        raise ConfigError(str(error)) from None
-    if size < limits.ENVOY_BYTES_MIN:
-        raise ConfigError(f"{text} is too small; Envoy needs at least 64MiB")
-    return size
+    threads: int = limits.ENVOY_THREADS
+    connections: int = limits.ENVOY_CONNECTIONS
+    """Limit on concurrent downstream connections."""
+    memory_bytes: int = limits.ENVOY_HEAP_BYTES
+    """Near this limit, Envoy shrinks its heap and then responds to new requests with 503."""
 
 
 class OpenPort(NamedTuple):
@@ -394,41 +384,15 @@ def distinct_checks(checks: Iterable[Check]) -> tuple[Check, ...]:
 
 
 def check_commands(config: AgentConfig) -> None:
-    """Validates the combination of commands and sidecars. Raises ConfigError.
+    """Validates the combination of commands and other settings. Raises ConfigError.
 
     Must be called before default addresses are filled in.
     """
-    if config.metrics_listen:
-        parse_listen(config.metrics_listen)
-        if not any(each.mesh for each in config.services):
-            raise ConfigError("--metrics-listen requires --mesh: it serves sidecar metrics")
     if config.restart and not (config.command or any(each.command for each in config.services)):
         raise ConfigError("restart requires a command: the agent starts no process")
-    if config.one_envoy:
-        if not config.stop_with_agent:
-            raise ConfigError(
-                "one_envoy cannot be combined with --no-stop-with-agent: the shared Envoy gets "
-                "its configuration through the agent"
-            )
-        _check_one_envoy([each for each in config.services if each.mesh])
     _check_confinement(config)
-    for each in config.services:
-        if each.mesh:
-            _check_open_ports(each, each.mesh, has_command=bool(each.command or config.command))
-        if each.mesh and each.mesh.transparent:
-            _check_transparent(config)
-        elif each.mesh and each.address and not (each.command or config.command):
-            raise ConfigError(
-                f"{each.service}: a sidecar must run on the same host as its application; omit "
-                "the address, or let the agent start the application"
-            )
-    sharing = [each for each in config.services if not each.command] if config.command else []
-    if len(sharing) > 1 and any(each.mesh for each in sharing):
-        raise ConfigError(
-            f"the services {', '.join(each.service for each in sharing)} share a command, which "
-            "can have only one sidecar; make them ports of one service, or give each its own "
-            "command"
-        )
+    for addon in declared("agent"):
+        addon.check(config)
 
 
 def _check_confinement(config: AgentConfig) -> None:
@@ -449,62 +413,3 @@ def _check_confinement(config: AgentConfig) -> None:
     ):
         flag = "--run-as" if config.run_as else "--drop-credentials"
         raise ConfigError(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")
-
-
-def _check_open_ports(service: ServiceConfig, mesh: MeshConfig, *, has_command: bool) -> None:
-    """Checks that the sidecar can enforce its port settings. Raises ConfigError."""
-    if mesh.host_ports is not None and not (mesh.transparent and has_command):
-        raise ConfigError(f"{service.service}: --host-ports requires --transparent and a COMMAND")
-    if mesh.exclude_inbound_ports and (has_command or not mesh.transparent):
-        raise ConfigError(
-            f"{service.service}: --exclude-inbound-ports requires --transparent without a COMMAND, "
-            "as in a sidecar container; otherwise name each port with --port"
-        )
-    proxied = (*service.ports.values(), *mesh.ports.values(), LISTEN_PORT)
-    for each in mesh.exclude_inbound_ports:
-        if each.protocol == "tcp" and each.port in proxied:
-            raise ConfigError(
-                f"{service.service}: cannot exclude port {each.port}, which the sidecar handles; "
-                "remove it from --exclude-inbound-ports"
-            )
-
-
-def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
-    """Checks that these services can share one Envoy. Raises ConfigError."""
-    if not services:
-        raise ConfigError("one_envoy: no service has a sidecar; add `mesh:` to at least one")
-    settings: dict[object, str] = {}
-    ports: dict[int, str] = {}
-    for each in services:
-        assert each.mesh
-        if each.mesh.transparent:
-            raise ConfigError(
-                f"one_envoy: {each.service} uses transparent proxying, which requires a dedicated "
-                "Envoy; remove either one_envoy or mesh.transparent"
-            )
-        if each.mesh.trace_to.rstrip("/").endswith("/spans"):
-            raise ConfigError(
-                f"one_envoy: Zipkin spans cannot carry the service name of {each.service}; use an "
-                "OTLP collector, such as http://127.0.0.1:4317"
-            )
-        settings[each.mesh.envoy, each.mesh.share] = each.service
-        for port in each.ports.values():
-            if port in ports:
-                both = f"{ports[port]} and {each.service}"
-                raise ConfigError(f"one_envoy: {both} both use port {port}")
-            ports[port] = each.service
-    if len(settings) > 1:
-        raise ConfigError(
-            f"one_envoy: {' and '.join([*settings.values()][:2])} have different Envoy settings; "
-            "use the same envoy, envoy_threads, envoy_connections and envoy_memory for all "
-            "services"
-        )
-
-
-def _check_transparent(config: AgentConfig) -> None:
-    """Checks that transparent interception is possible. Raises ConfigError."""
-    if not config.stop_with_agent:
-        raise ConfigError(
-            "--transparent cannot be combined with --no-stop-with-agent: the application has no "
-            "network access without the agent"
-        )

@@ -6,35 +6,28 @@ The schema is documented in docs/how-to/agent.md.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from kvstore.agent import limits
 from kvstore.agent.accounts import find_account
+from kvstore.agent.addon import addons
 from kvstore.agent.config import (
     Account,
     AgentConfig,
     AgentLogin,
     ClusterConfig,
     ConfigError,
-    EnvoyConfig,
-    MeshConfig,
-    OpenPort,
     ServiceConfig,
     check_label,
     check_port,
     check_seconds,
     distinct_checks,
-    envoy_memory,
     make_check,
     parse_probe,
     split_address,
 )
 from kvstore.base.strict_yaml import DocumentError, Fields, SourceNode, parse_yaml, read_yaml
-from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
-from kvstore.extensions.mesh.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
     DEFAULT_INTERVAL_S,
@@ -73,12 +66,12 @@ def _config(root: SourceNode | None, source: str) -> AgentConfig:
         stop_timeout_s=fields.take("stop_timeout", _seconds, limits.DEFAULT_STOP_TIMEOUT_S),
         stop_with_agent=fields.take("stop_with_agent", SourceNode.flag, True),
         restart=fields.take("restart", SourceNode.flag, False),
-        one_envoy=fields.take("one_envoy", SourceNode.flag, False),
-        metrics_listen=fields.take("metrics_listen", SourceNode.text, ""),
         login=_login(fields),
         run_as=_run_as(fields),
         drop_credentials=fields.take("drop_credentials", SourceNode.flag, False),
     )
+    for addon in addons():
+        config = addon.read_agent_fields(config, fields)
     if sets_drop and not config.drop_credentials and _has_account(config):
         raise fields.error("drop_credentials: false conflicts with run_as, which always drops them")
     fields.finish()
@@ -121,14 +114,6 @@ def _account(node: SourceNode) -> Account:
     return find_account(node.text())
 
 
-def _excluded_ports(node: SourceNode) -> tuple[OpenPort, ...]:
-    return parse_excluded_ports(node.strings())
-
-
-def _host_ports(node: SourceNode) -> tuple[int, ...]:
-    return parse_host_ports(node.strings())
-
-
 def _port(node: SourceNode) -> int:
     return check_port(node.number())
 
@@ -149,7 +134,8 @@ def _pairs(node: SourceNode) -> dict[str, str]:
     return {name: value.text() for name, value in node.pairs().items()}
 
 
-def _ports(node: SourceNode) -> dict[str, int]:
+def read_ports(node: SourceNode) -> dict[str, int]:
+    """Parses a map of port names to numbers."""
     ports = {}
     for name, value in node.pairs().items():
         try:
@@ -185,7 +171,7 @@ def _service(node: SourceNode) -> ServiceConfig:
     if ("port" in fields) == ("ports" in fields):
         raise fields.error("set exactly one of port and ports")
     no_ports: dict[str, int] = {}
-    ports = fields.take("ports", _ports, no_ports)
+    ports = fields.take("ports", read_ports, no_ports)
     config = ServiceConfig(
         service=fields.take("service", _label),
         ports=ports or {"main": fields.take("port", _port)},
@@ -205,48 +191,10 @@ def _service(node: SourceNode) -> ServiceConfig:
         checks=fields.take("checks", _checks, ()),
         run_as=_run_as(fields),
     )
-    if "mesh" in fields:
-        config = replace(config, mesh=fields.take("mesh", partial(_mesh, config.ports)))
+    for addon in addons():
+        config = addon.read_service_fields(config, fields)
     fields.finish()
     return split_address(config)
-
-
-def _mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
-    """Parses the `mesh:` field, which may be empty."""
-    if node.is_empty:
-        return MeshConfig()
-    no_ports: dict[str, int] = {}
-    defaults = EnvoyConfig()
-    fields = Fields(node)
-    mesh = MeshConfig(
-        calls=fields.take("calls", SourceNode.strings, ()),
-        ports=fields.take("ports", _ports, no_ports),
-        envoy=fields.take("envoy", SourceNode.text, ""),
-        trace_to=fields.take("trace_to", SourceNode.text, ""),
-        trace_sample=fields.take("trace_sample", SourceNode.decimal, 100.0),
-        access_log=fields.take("access_log", SourceNode.text, ""),
-        share=EnvoyConfig(
-            threads=fields.take("envoy_threads", _positive, defaults.threads),
-            connections=fields.take("envoy_connections", _positive, defaults.connections),
-            memory_bytes=fields.take("envoy_memory", _envoy_memory, defaults.memory_bytes),
-        ),
-        transparent=fields.take("transparent", SourceNode.flag, False),
-        exclude_inbound_ports=fields.take("exclude_inbound_ports", _excluded_ports, ()),
-        host_ports=fields.take("host_ports", _host_ports) if "host_ports" in fields else None,
-    )
-    fields.finish()
-    return check_mesh(mesh, ports)
-
-
-def _positive(node: SourceNode) -> int:
-    number = node.number()
-    if number < 1:
-        raise node.error(f"must be at least 1, got {number}")
-    return number
-
-
-def _envoy_memory(node: SourceNode) -> int:
-    return envoy_memory(node.text())
 
 
 def _checks(node: SourceNode) -> tuple[Check, ...]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-ENVOY_BYTES_MIN: Final = 64 * 1024**2
-"""Minimum Envoy memory limit. With less, it would reject all requests."""
+ENVOY_THREADS: Final = 2
+ENVOY_CONNECTIONS: Final = 20_000
+ENVOY_HEAP_BYTES: Final = 1024**3
+"""The defaults of `EnvoyConfig`."""
 DEFAULT_TTL_S: Final = 10
 DEFAULT_GRACE_S: Final = 30
 DEFAULT_DRAIN_S: Final = 5.0
@@ -19,6 +21,11 @@ expire."""
 KILL_WAIT_S: Final = 10.0
 """Time allowed for a process to exit after SIGKILL. Only a process stuck in the kernel takes
 longer."""
+RESTART_MIN_S: Final = 0.1
+RESTART_MAX_S: Final = 5.0
+"""Maximum delay of the exponential backoff for restarting a process."""
+STABLE_S: Final = 30.0
+"""Uptime after which the restart backoff is reset."""
 
 HEARTBEATS_PER_TTL: Final = 3
 JITTER: Final = 0.1

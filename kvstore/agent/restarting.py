@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.agent import limits
 from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
-from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)

@@ -55,6 +55,8 @@ class Extension(NamedTuple):
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
+    agent: str = ""
+    """What it adds to `kvstore agent run`: a `kvstore.agent.addon.AgentAddon`."""
 
     @property
     def name(self) -> str:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from functools import reduce
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.agent.config import ConfigError, EnvoyConfig, envoy_memory
+from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
@@ -27,48 +26,6 @@ LOG_LEVEL = click.option(
     show_default=True,
     help="Minimum severity of log messages.",
 )
-
-
-_CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
-
-
-def envoy_options(help_prefix: str = "") -> Callable[[_CommandT], _CommandT]:
-    """Returns a decorator that adds Envoy's resource limit flags. `help_prefix` prefixes each help
-    text."""
-    defaults = EnvoyConfig()
-
-    def option(name: str, kind: Any, metavar: str, text: str) -> Callable[[_CommandT], _CommandT]:
-        text = f"{help_prefix}{text}" if help_prefix else f"{text[0].upper()}{text[1:]}"
-        return click.option(name, type=kind, metavar=metavar, help=text)
-
-    threads = f"number of Envoy worker threads. [default: {defaults.threads}]"
-    connections = (
-        "maximum number of concurrent client connections to Envoy. [default: "
-        f"{defaults.connections}]"
-    )
-    memory = "memory limit for Envoy, which rejects requests as it nears the limit. [default: 1GiB]"
-    options = (
-        option("--envoy-memory", str, "SIZE", memory),
-        option("--envoy-connections", click.IntRange(1), "NUMBER", connections),
-        option("--envoy-threads", click.IntRange(1), "NUMBER", threads),
-    )
-    return lambda command: reduce(lambda decorated, add: add(decorated), options, command)
-
-
-def envoy_config(options: Mapping[str, Any]) -> EnvoyConfig:
-    """Builds an `EnvoyConfig` from the resource limit flags. Raises ConfigError."""
-    defaults = EnvoyConfig()
-    size = defaults.memory_bytes
-    if options["envoy_memory"]:
-        try:
-            size = envoy_memory(options["envoy_memory"])
-        except ConfigError as error:
-            raise ConfigError(f"--envoy-memory: {error}") from None
-    return EnvoyConfig(
-        threads=options["envoy_threads"] or defaults.threads,
-        connections=options["envoy_connections"] or defaults.connections,
-        memory_bytes=size,
-    )
 
 
 def detect_local_address(endpoints: Iterable[str]) -> str:

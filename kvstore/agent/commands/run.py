@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.agent.accounts import check_privileges, find_account
+from kvstore.agent.addon import AgentAddon, OptionDecorator, addons, combine_options
 from kvstore.agent.commands.common import (
     LOG_LEVEL,
     config_errors_as_usage,
     detect_local_address,
-    envoy_config,
-    envoy_options,
     parse_flag,
     run_agent,
 )
@@ -28,7 +27,6 @@ from kvstore.agent.config import (
     AgentConfig,
     ClusterConfig,
     ConfigError,
-    MeshConfig,
     ServiceConfig,
     check_commands,
     check_label,
@@ -49,16 +47,17 @@ from kvstore.cli.options import (
     ClientCommand,
     ClientGroup,
     GlobalOption,
-    RenamedOption,
     explicit_globals,
 )
-from kvstore.extensions.mesh.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.model.addresses import is_wildcard
 
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
 
 __all__ = ("agent", "containers")
+
+_ADDONS = addons()
+_SOURCES = [each for each in _ADDONS if each.source]
 
 
 @click.group(cls=ClientGroup, examples=("kvstore agent run --help",))
@@ -80,15 +79,18 @@ class _AgentCommand(ClientCommand):
 
 _EXAMPLES = (
     "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
-    "kvstore agent run --service order --port 8080 --mesh --upstreams payment,cart -- ./order",
-    "kvstore agent run --service cart --port 8080 --mesh --transparent --run-as cart -- ./cart",
+    *(example for each in _ADDONS if not each.source for example in each.examples),
     (
         "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # external "
         "service"
     ),
     "kvstore agent run --config services.yaml",
-    "kvstore agent run --consul-config /etc/consul.d",
+    *(example for each in _SOURCES for example in each.examples),
 )
+
+
+def _options_of(group: Iterable[AgentAddon]) -> OptionDecorator:
+    return combine_options(*(option for addon in group for option in addon.options))
 
 
 @agent.command(cls=_AgentCommand, examples=_EXAMPLES)
@@ -178,12 +180,7 @@ _EXAMPLES = (
     type=click.Path(path_type=Path),
     help="YAML file that defines the services to register.",
 )
-@click.option(
-    "--consul-config",
-    multiple=True,
-    type=click.Path(path_type=Path),
-    help="Consul service definition file (JSON or HCL), or a directory of them (repeatable).",
-)
+@_options_of(_SOURCES)
 @click.option(
     "--stop-timeout",
     default=None,
@@ -204,71 +201,7 @@ _EXAMPLES = (
     is_flag=True,
     help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
 )
-@click.option(
-    "--mesh", is_flag=True, help="Run an Envoy sidecar for COMMAND and join the service mesh."
-)
-@click.option(
-    "--transparent",
-    is_flag=True,
-    help="With --mesh: intercept all of COMMAND's connections, so that it can use service names "
-    "such as http://payment:8080.",
-)
-@click.option(
-    "--host-ports",
-    multiple=True,
-    metavar="PORTS|none",
-    help="With --transparent: the only ports of this host that COMMAND may connect to; default: "
-    "all but those of other mesh workloads.",
-)
-@click.option(
-    "--exclude-inbound-ports",
-    multiple=True,
-    metavar="PORT[/udp],...",
-    help="With --transparent in a container: ports that stay open and bypass the sidecar.",
-)
-@click.option(
-    "--upstreams",
-    multiple=True,
-    metavar="A,B",
-    cls=RenamedOption,
-    old_name="--calls",
-    help="With --mesh: upstream services that each get a local address, passed to COMMAND in "
-    "variables such as A_ADDRESS and B_URL.",
-)
-@click.option(
-    "--sidecar-port",
-    "sidecar_ports",
-    multiple=True,
-    metavar="[NAME=]PORT",
-    help="With --mesh: the sidecar's inbound port.  [default: --port plus 10000]",
-)
-@click.option("--envoy", default="", metavar="FILE", help="With --mesh: path to the Envoy binary.")
-@envoy_options("With --mesh: ")
-@click.option(
-    "--trace-to",
-    default="",
-    metavar="URL",
-    help="With --mesh: trace collector, such as http://HOST:4317 (OTLP) or "
-    "http://HOST:9411/api/v2/spans (Zipkin).",
-)
-@click.option(
-    "--trace-sample",
-    type=click.FloatRange(0, 100),
-    metavar="PERCENT",
-    help="With --trace-to: percentage of requests to trace.  [default: 100]",
-)
-@click.option(
-    "--access-log",
-    default="",
-    metavar="FILE",
-    help="With --mesh: write a JSON access log to FILE, or to standard output if FILE is -.",
-)
-@click.option(
-    "--metrics-listen",
-    default="",
-    metavar="IP:PORT",
-    help="With --mesh: serve Prometheus request metrics at /metrics on this address.",
-)
+@_options_of(each for each in _ADDONS if not each.source)
 @LOG_LEVEL
 @click.argument("command", nargs=-1, metavar="[-- COMMAND...]", type=click.UNPROCESSED)
 @click.pass_obj
@@ -301,25 +234,12 @@ def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
     session.apply_defaults(settings, explicit_globals(click.get_current_context()))
 
 
-_MESH_OPTIONS = (
-    *(
-        "transparent",
-        "upstreams",
-        "sidecar_ports",
-        "envoy",
-        "trace_to",
-        "trace_sample",
-        "access_log",
-    ),
-    *("envoy_threads", "envoy_connections", "envoy_memory"),
-    *("host_ports", "exclude_inbound_ports"),
-)
-_ALLOWED_WITH_CONFIG = frozenset(
-    ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
+_AGENT_WIDE = frozenset(("stop_timeout", "stop_with_agent", "log_level", "command")).union(
+    *(each.agent_wide_options for each in _ADDONS)
 )
 """Options that can be combined with --config. All others describe a single service."""
-_ALLOWED_WITH_CONSUL_CONFIG = (_ALLOWED_WITH_CONFIG - {"config"}) | frozenset(
-    ("consul_config", "address", "ttl", "grace", "drain", "run_as", "drop_credentials")
+_ALLOWED_WITH_SOURCE = _AGENT_WIDE.union(
+    ("address", "ttl", "grace", "drain", "run_as", "drop_credentials")
 )
 _CHECK_OPTIONS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
@@ -341,18 +261,17 @@ def _config(options: dict[str, Any], session: Session, warnings: list[str]) -> A
     """Builds the configuration from the command line and any files, and adds to `warnings`."""
     command = options["command"]
     explicit = _explicit_options()
-    if options["consul_config"] and options["config"] is None:
-        _reject_other_options("--consul-config", _ALLOWED_WITH_CONSUL_CONFIG)
-        config = AgentConfig(services=_consul_services(options, session, warnings), command=command)
+    source = next((each for each in _SOURCES if options[each.source]), None)
+    if source and options["config"] is None:
+        services = _read_source(source, options, session, warnings)
+        config = AgentConfig(services=services, command=command)
     elif options["config"] is not None:
         from kvstore.agent.config_file import read_config
 
-        _reject_other_options("--config", _ALLOWED_WITH_CONFIG)
+        _reject_other_options("config", _AGENT_WIDE)
         if options["config"].is_dir() or options["config"].suffix == ".hcl":
-            raise ConfigError(
-                f"--config: {options['config']} is not a YAML file; for Consul's service "
-                "definitions, use --consul-config"
-            )
+            hints = "".join(f"; {each.source_hint}" for each in _SOURCES)
+            raise ConfigError(f"--config: {options['config']} is not a YAML file{hints}")
         config = read_config(options["config"])
         if command:
             config = replace(config, command=command)
@@ -364,8 +283,8 @@ def _config(options: dict[str, Any], session: Session, warnings: list[str]) -> A
         ):
             raise ConfigError(f"{conflicting[0]} requires --check")
         config = AgentConfig(services=(_service(options),), command=command)
-    if options["metrics_listen"]:
-        config = replace(config, metrics_listen=options["metrics_listen"])
+    for addon in _ADDONS:
+        config = addon.apply_options(config, options)
     if options["run_as"] is not None:
         config = replace(config, run_as=parse_flag("--run-as", find_account, options["run_as"]))
     if options["drop_credentials"]:
@@ -382,27 +301,25 @@ def _config(options: dict[str, Any], session: Session, warnings: list[str]) -> A
     return config
 
 
-def _reject_other_options(flag: str, allowed: frozenset[str]) -> None:
-    if conflicting := [each for name, each in _explicit_options().items() if name not in allowed]:
+def _reject_other_options(option: str, allowed: frozenset[str]) -> None:
+    others = _explicit_options()
+    flag = others.pop(option)
+    if conflicting := [each for name, each in others.items() if name not in allowed]:
         raise ConfigError(
             f"{', '.join(conflicting)} cannot be combined with {flag}; move per-service "
             "settings into the file"
         )
 
 
-def _consul_services(
-    options: dict[str, Any], session: Session, warnings: list[str]
+def _read_source(
+    addon: AgentAddon, options: dict[str, Any], session: Session, warnings: list[str]
 ) -> tuple[ServiceConfig, ...]:
-    from kvstore.extensions.consul.config_files.files import read_definitions
-    from kvstore.extensions.consul.config_files.services import services_of
-
-    found = read_definitions(options["consul_config"])
-    node = options["address"]
-    if not node or is_wildcard(node):
-        node = detect_local_address(session.endpoints)
-    services = tuple(replace(each, **_timeouts(options)) for each in services_of(found, node))
-    warnings += found.warnings
-    return services
+    _reject_other_options(addon.source, _ALLOWED_WITH_SOURCE)
+    address = options["address"]
+    if not address or is_wildcard(address):
+        address = detect_local_address(session.endpoints)
+    services = addon.read_services(options[addon.source], address, warnings)
+    return tuple(replace(each, **_timeouts(options)) for each in services)
 
 
 def _timeouts(options: dict[str, Any]) -> dict[str, Any]:
@@ -443,40 +360,9 @@ def _service(options: dict[str, Any]) -> ServiceConfig:
         tags=options["tags"],
         metadata=parse_flag("--meta", parse_pairs, options["meta"]),
         checks=parse_flag("--check", distinct_checks, checks),
-        mesh=_mesh(options, ports),
     )
     complete: ServiceConfig = parse_flag("--address", split_address, config)
     return complete
-
-
-def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
-    sample = options["trace_sample"]
-    if sample is not None and not options["trace_to"]:
-        raise ConfigError("--trace-sample requires --trace-to")
-    if not options["mesh"]:
-        for name in _MESH_OPTIONS:
-            if options[name]:
-                flag = name.removesuffix("s") if name.startswith("sidecar") else name
-                raise ConfigError(f"--{flag.replace('_', '-')} requires --mesh")
-        return None
-    from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
-
-    host_ports = options["host_ports"]
-    mesh = MeshConfig(
-        calls=options["upstreams"],
-        ports=parse_flag("--sidecar-port", parse_ports, options["sidecar_ports"]),
-        envoy=options["envoy"],
-        trace_to=options["trace_to"],
-        trace_sample=100.0 if sample is None else sample,
-        access_log=options["access_log"],
-        share=envoy_config(options),
-        transparent=options["transparent"],
-        exclude_inbound_ports=parse_flag(
-            "--exclude-inbound-ports", parse_excluded_ports, options["exclude_inbound_ports"]
-        ),
-        host_ports=parse_flag("--host-ports", parse_host_ports, host_ports) if host_ports else None,
-    )
-    return check_mesh(mesh, ports)
 
 
 def _with_defaults(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:

@@ -14,7 +14,7 @@ from kvstore.cli.exits import CliError
 from kvstore.cli.service_output.arguments import EVERY_NAMESPACE
 from kvstore.client.registry.results import AckSummary, DrainResult
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Instance, Selection, Status
-from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 if TYPE_CHECKING:
     from kvstore.client.blocking import Client

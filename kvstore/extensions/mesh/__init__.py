@@ -40,6 +40,7 @@ EXTENSION = Extension(
             "checked": "StreamAggregatedResources DeltaAggregatedResources"
         },
     },
+    agent="agent.addon:ADDON",
     commands={
         "mesh": CommandEntry(
             f"{__name__}.cli.mesh",

@@ -9,25 +9,16 @@ namespace) as the address.
 from __future__ import annotations
 
 import errno
-import ipaddress
 import socket
 from collections.abc import Sequence
 from typing import Final
 
 from kvstore.extensions.mesh.agent.envoy.port_claims import Claims
+from kvstore.model.checks.addresses import is_ip
 
 _LOCK: Final = "\0kvstore-sidecar/"
 _NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _PORT_MAX: Final = 65_535
-
-
-def is_ip(text: str) -> bool:
-    """Returns whether `text` is an IP address rather than a host name."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def format_address(ip: str, port: int) -> str:

@@ -9,7 +9,6 @@ from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 __all__ = (
     "ADMIN_S",
     "KEEPALIVE_S",
-    "CONNECTIONS_MAX",
     "CONNECT_S",
     "DENIED_S",
     "DRAIN_GATEWAY_S",
@@ -19,7 +18,6 @@ __all__ = (
     "FIREWALL_RETRY_S",
     "FIREWALL_TIMEOUT_S",
     "WATCHDOG_S",
-    "HEAP_BYTES_MAX",
     "IDENTITY_RETRY_S",
     "LAST_RESPONSES_S",
     "UNRESPONSIVE_S",
@@ -38,22 +36,11 @@ __all__ = (
     "REPEATS_TRACKED",
     "REPORTS_MAX",
     "REPORTS_S",
-    "RESTART_MAX_S",
-    "RESTART_MIN_S",
-    "STABLE_S",
     "CHECK_INTERVAL_MIN_S",
     "STATS_INTERVAL_S",
     "TOKEN_S",
-    "WORKERS",
 )
 
-WORKERS: Final = 2
-"""Default number of Envoy worker threads."""
-CONNECTIONS_MAX: Final = 20_000
-"""Default limit on concurrent downstream connections."""
-HEAP_BYTES_MAX: Final = 1024**3
-"""Default heap limit. Near it, Envoy shrinks its heap and then responds to new requests with
-503."""
 CONNECT_S: Final = 2.0
 """Timeout for connecting to a member, after which Envoy tries another."""
 KEEPALIVE_S: Final = 30.0
@@ -77,13 +64,8 @@ CHECK_INTERVAL_MAX_S: Final = 5.0
 TOKEN_S: Final = 5.0
 """Time without a control plane connection after which Envoy gets a new token."""
 
-RESTART_MIN_S: Final = 0.1
-RESTART_MAX_S: Final = 5.0
-"""Maximum delay of the exponential backoff for restarting Envoy."""
 STARTUP_EXITS_MAX: Final = 3
 """Number of exits before readiness after which startup fails."""
-STABLE_S: Final = 30.0
-"""Uptime after which the restart backoff is reset."""
 STOP_TIMEOUT_S: Final = 5.0
 """Time between SIGTERM and SIGKILL when stopping Envoy."""
 

@@ -24,7 +24,8 @@ from kvstore.client.errors import KvError
 from kvstore.client.tls import Pem
 from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 from kvstore.extensions.mesh.agent.envoy import limits
-from kvstore.extensions.mesh.agent.envoy.addresses import is_ip, listening_ip
+from kvstore.extensions.mesh.agent.envoy.addresses import listening_ip
+from kvstore.model.checks.addresses import is_ip
 
 _LOG = logging.getLogger(__name__)
 DISCOVERY: Final = "discovery"

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
+from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S, REPEATS_TRACKED
@@ -46,7 +47,7 @@ class Envoy:
         stop_with_agent: bool,
         drain_s: int,
         report: Callable[[OpenStream, int], None],
-        threads: int = limits.WORKERS,
+        threads: int = ENVOY_THREADS,
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
         """`drain_s` is the drain time after a listener update.
@@ -103,7 +104,7 @@ class Envoy:
 
     async def _supervise(self) -> None:
         clock = asyncio.get_running_loop().time
-        backoff_s = limits.RESTART_MIN_S
+        backoff_s = RESTART_MIN_S
         while True:
             started_at = clock()
             if self._process.running:
@@ -114,10 +115,10 @@ class Envoy:
                 _LOG.warning("envoy %s; restarting", self._process.exit_description)
                 self.exit_count += 1
                 self.exited.set()
-            if clock() - started_at > limits.STABLE_S:
-                backoff_s = limits.RESTART_MIN_S
+            if clock() - started_at > STABLE_S:
+                backoff_s = RESTART_MIN_S
             await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
+            backoff_s = min(2 * backoff_s, RESTART_MAX_S)
             self._process = self._make()
             try:
                 await self._process.start()

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from kvstore.agent.config import ConfigError
 from kvstore.extensions.mesh.agent.envoy import limits
-from kvstore.extensions.mesh.agent.envoy.addresses import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 _CLUSTER: Final = "tracing"
 _ZIPKIN: Final = "/api/v2/spans"

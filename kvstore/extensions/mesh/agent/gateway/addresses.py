@@ -11,8 +11,9 @@ from typing import Final
 
 from kvstore.agent.config import ConfigError, ListenAddress, check_port
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address, is_ip
+from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.extensions.mesh.agent.gateway.limits import ADDRESSES_MAX
+from kvstore.model.checks.addresses import is_ip
 
 _WILDCARDS: Final = ("", "*")
 _SCHEMES: Final = ("", "http", "https")

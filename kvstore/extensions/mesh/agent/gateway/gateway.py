@@ -13,7 +13,7 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -69,7 +69,9 @@ class Gateway:
         binary = find_envoy(self._edge.envoy)
         self._proxy = Proxy(self.application, client, binary, stop_with_agent=stop_with_agent)
         self.admin: Final = self._proxy.admin
-        self.issuers: Final = self._proxy.issuers
+        self.report_issuers: Final = self._proxy.issuers.report
+        self.interception: Final = None
+        self.inherited: Final[Callable[[], Sequence[int]]] = tuple
         self._check: EnvoyCheck | None = None
         self._credentials: Credentials | None = None
         self._port_errors = PortErrors(self.admin)

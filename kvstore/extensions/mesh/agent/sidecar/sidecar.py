@@ -94,8 +94,9 @@ class Sidecar:
                     self.application, client, own, has_process=has_process
                 )
         self.admin: Final = self._proxy.admin
-        self.issuers: Final = self._proxy.issuers
+        self.report_issuers: Final = self._proxy.issuers.report
         self.claims: Final = self._proxy.reserved.claims
+        self.inherited: Final = self.claims.descriptors
         self._check: SidecarCheck | None = None
 
     # ---- startup -------------------------------------------------------------------------------

@@ -13,8 +13,6 @@ from kvstore.agent.commands.common import (
     LOG_LEVEL,
     config_errors_as_usage,
     detect_local_address,
-    envoy_config,
-    envoy_options,
     parse_flag,
     run_agent,
 )
@@ -36,6 +34,7 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import RenamedOption
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 
