@@ -50,6 +50,9 @@ class Extension(NamedTuple):
     """Whether `component` is loaded even if none of its flags is set."""
     rpcs: Mapping[str, Mapping[str, str]] = _NONE
     """For each of its gRPC services, the methods under each `AccessRule`."""
+    tables: str = ""
+    """The key prefixes that every member's catalog keeps in memory, even if the component is off:
+    a tuple of `kvstore.registry.catalog_tables.TableSpec`."""
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
 

@@ -8,6 +8,8 @@ Invariants:
 3. A service's revision advances, and its subscribers are notified, only when its instances change.
    Rewriting the same value, or changing another service, has no effect.
 4. Reads are served from local state, with or without a leader.
+5. The tables that extensions declare (see `catalog_tables`) are at the same revision as the
+   instances whenever a subscriber is notified.
 
 If there are too many changes to list, or a snapshot replaces the state, the catalog is reloaded in
 time slices. Meanwhile the old content is served and newly applied changes are buffered.
@@ -18,10 +20,11 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.extension import declared
 from kvstore.base.go_values import json_object
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
@@ -38,7 +41,7 @@ from kvstore.registry.catalog_entries import (
     Service,
     Subscription,
 )
-from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredKey, StoredResource
+from kvstore.registry.catalog_tables import KeyTable, TableCallback, TableSpec
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ResponseCache
@@ -54,7 +57,7 @@ __all__ = ("Catalog", "Delta", "CatalogEntry", "SelfPreservationRecord", "Servic
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
 _ROOT_END: Final = b"/kvstore0"
-_AFTER_USAGE: Final = names.USAGE_PREFIX[:-1] + b"0"
+_NO_TABLE: Final = KeyTable(TableSpec(b""))
 
 
 class Catalog:
@@ -62,7 +65,8 @@ class Catalog:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._content = _Content()
+        self._specs: list[TableSpec] = [spec for each in declared("tables") for spec in each]
+        self._content = _Content(self._specs)
         self._loading = False
         self._reload_pending = False
         self._buffer: list[Change] = []
@@ -70,15 +74,7 @@ class Catalog:
         self._ready = asyncio.Event()
         self._in_sync = asyncio.Event()
         self._global_subscriptions: dict[Subscription, None] = {}
-        self.resource_callbacks: list[Callable[[], None]] = []
-        """Callbacks for changes to mesh resources. Like `DeltaCallback`, they must only schedule
-        work."""
-        self.gateway_callbacks: list[Callable[[Sequence[bytes] | None], None]] = []
-        """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
-        have changed."""
-        self.consul_callbacks: list[Callable[[Mapping[bytes, int] | None], None]] = []
-        """Callbacks for changes to `consul_keys`. They receive the revision of each changed key, or
-        None if any key may have changed."""
+        self._table_callbacks: list[tuple[TableSpec, TableCallback]] = []
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.responses: Final = ResponseCache()
         """Cached responses of the read APIs. A change invalidates them as it is applied."""
@@ -200,35 +196,10 @@ class Catalog:
         """The subset of `tls_checkers` that supports extended checks (see `is_extended`)."""
         return self._content.extended_checkers
 
-    @property
-    def documents(self) -> ResourceTable:
-        """A live view of the mesh resources."""
-        return self._content.documents
-
-    @property
-    def gateway(self) -> Mapping[bytes, StoredResource]:
-        """A live view of gateway plans, clients and quotas, by key."""
-        return self._content.gateway.by_key
-
-    @property
-    def addresses(self) -> Mapping[ServiceName, str]:
-        """The address at which sidecars accept traffic for each service, the same on every host."""
-        return self._content.address_tables.addresses
-
-    @property
-    def nodes(self) -> Mapping[str, tuple[bytes, bytes]]:
-        """The key and value of each Consul node record, by lowercase node name."""
-        return self._content.address_tables.nodes
-
-    @property
-    def nodes_version(self) -> int:
-        """A number that changes whenever a Consul node record does."""
-        return self._content.address_tables.nodes_version
-
-    @property
-    def consul_keys(self) -> Mapping[bytes, StoredKey]:
-        """Consul's node records and the keys of its TTL checks."""
-        return self._content.address_tables.consul_keys
+    def table(self, prefix: bytes) -> KeyTable:
+        """Returns the table of a prefix, which is empty if no extension declares it. A reload
+        replaces the object."""
+        return self._content.tables.get(prefix, _NO_TABLE)
 
     @property
     def strays(self) -> Mapping[bytes, str]:
@@ -251,6 +222,14 @@ class Catalog:
             subscriptions[subscription] = None
         return subscription
 
+    def subscribe_table(self, prefix: bytes, callback: TableCallback) -> None:
+        """Subscribes `callback` to the changes of a declared table."""
+        self._table_callbacks.append((self._content.tables[prefix].spec, callback))
+
+    def unsubscribe_table(self, prefix: bytes, callback: TableCallback) -> None:
+        """Undoes `subscribe_table`."""
+        self._table_callbacks.remove((self._content.tables[prefix].spec, callback))
+
     def _notify(self, deltas: list[Delta]) -> None:
         for subscription in list(self._global_subscriptions):
             subscription.callback(deltas)
@@ -270,25 +249,19 @@ class Catalog:
 
     def _notify_reload(self) -> None:
         self.responses.clear()
-        self._notify_resources()
-        self._notify_gateway(None)
-        self._notify_consul(None)
+        for _, callback in self._table_callbacks:
+            callback(None)
         for subscription in list(self._global_subscriptions):
             subscription.callback(None)
         for service in list(self._by_service):
             self._notify_service(service, None)
 
-    def _notify_resources(self) -> None:
-        for callback in self.resource_callbacks:
-            callback()
-
-    def _notify_gateway(self, keys: Sequence[bytes] | None) -> None:
-        for callback in self.gateway_callbacks:
-            callback(keys)
-
-    def _notify_consul(self, changes: Mapping[bytes, int] | None) -> None:
-        for callback in self.consul_callbacks:
-            callback(changes)
+    def _notify_tables(self, changes: Sequence[Change]) -> None:
+        others = [each for each in changes if not each.key.startswith(names.SERVICES_PREFIX)]
+        for spec, callback in self._table_callbacks:
+            revisions = {each.key: each.revision for each in others if spec.holds(each.key)}
+            if revisions:
+                callback(revisions)
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -324,8 +297,6 @@ class Catalog:
 
     def _apply(self, changes: Sequence[Change]) -> None:
         deltas: list[Delta] = []
-        documents_revision = self._content.documents.revision
-        gateway_revision = self._content.gateway.revision
         view: StateView | None = None
         try:
             for change in changes:
@@ -344,16 +315,10 @@ class Catalog:
         finally:
             if view is not None:
                 view.close()
-        if self.consul_callbacks and len(deltas) < len(changes):
-            prefix = names.CONSUL_CATALOG_PREFIX
-            self._notify_consul({c.key: c.revision for c in changes if c.key.startswith(prefix)})
+        if len(deltas) < len(changes):
+            self._notify_tables(changes)
         if deltas:
             self._notify(deltas)
-        if self._content.documents.revision != documents_revision:
-            self._notify_resources()
-        if self._content.gateway.revision != gateway_revision:
-            keys = [each.key for each in changes if each.key.startswith(names.GATEWAY_PREFIX)]
-            self._notify_gateway(keys)
 
     def _invalidate(self, key: bytes, delta: Delta | None) -> None:
         """Removes the cached responses that depend on a key."""
@@ -378,7 +343,10 @@ class Catalog:
         self._loading = True
         self._in_sync.clear()
         self._reload_pending = False
-        self._node.read(_read_everything, self._loaded, linearizable=False)
+        self._node.read(self._read_everything, self._loaded, linearizable=False)
+
+    def _read_everything(self, view: StateView) -> Job[_Content]:
+        return _read_everything(view, _Content(self._specs))
 
     def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
         if error == STOPPED:
@@ -414,7 +382,7 @@ _DEFAULTS = SelfPreservationSettings()
 class _Content:
     """The catalog's tables."""
 
-    def __init__(self) -> None:
+    def __init__(self, specs: list[TableSpec]) -> None:
         self.revision = 0
         """The revision that the tables reflect."""
         self.floor = 0
@@ -429,9 +397,7 @@ class _Content:
         self.checkers: frozenset[int] = frozenset()
         self.tls_checkers: frozenset[int] = frozenset()
         self.extended_checkers: frozenset[int] = frozenset()
-        self.documents = ResourceTable()
-        self.gateway = ResourceTable()
-        self.address_tables = AddressTables()
+        self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
         self.strays: dict[bytes, str] = {}
 
     def take(self, change: Change, removal_reason: Reason | None) -> Delta | None:
@@ -463,13 +429,10 @@ class _Content:
             elif key.startswith(names.EXTENDED_CHECKERS_PREFIX):
                 member = names.checker_of_key(key, names.EXTENDED_CHECKERS_PREFIX)
                 self.extended_checkers = _with(self.extended_checkers, member, kv)
-            elif key.startswith(names.MESH_PREFIX):
-                self.documents.put(key, kv, revision)
-            elif key.startswith(names.GATEWAY_PREFIX):
-                if not key.startswith(names.USAGE_PREFIX):
-                    self.gateway.put(key, kv, revision)
             else:
-                self.address_tables.put(key, kv)
+                for table in self.tables.values():
+                    if table.spec.holds(key):
+                        table.put(key, kv, revision)
         except ValidationError as error:
             if kv is not None:
                 self.strays[key] = str(error)
@@ -545,9 +508,8 @@ def _with(members: frozenset[int], member: int, kv: Any) -> frozenset[int]:
     return members - {member} if kv is None else members | {member}
 
 
-def _read_everything(view: StateView) -> Job[_Content]:
-    """Builds the tables from a store view."""
-    content = _Content()
+def _read_everything(view: StateView, content: _Content) -> Job[_Content]:
+    """Fills empty content from a store view."""
     content.revision = content.floor = view.revision
     start = _ROOT
     while True:
@@ -557,11 +519,14 @@ def _read_everything(view: StateView) -> Job[_Content]:
         for kv in page.kvs:
             content.put(kv.key, kv, kv.mod_revision)
         if not page.more:
-            content.documents.revision = view.revision
+            for table in content.tables.values():
+                table.revision = view.revision
             return content
         start = page.kvs[-1].key + b"\0"
-        if start.startswith(names.USAGE_PREFIX):
-            start = _AFTER_USAGE
+        for table in content.tables.values():
+            excluded = table.spec.excluded
+            if excluded and start.startswith(excluded):
+                start = excluded[:-1] + b"0"
         yield
 
 

@@ -1,19 +1,39 @@
-"""The catalog's in-memory tables other than instances: mesh resources, sidecar addresses and Consul
-node records."""
+"""In-memory copies of key prefixes, which extensions declare and the catalog keeps current.
+
+A table changes in the same apply step as the instances, and is reloaded with them. Its values stay
+unparsed, so a corrupt one cannot affect the registry.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Hashable, Mapping
 from itertools import count
 from typing import Any, NamedTuple
 
-from kvstore.model import names
-from kvstore.model.names import ServiceName
-
 _VERSIONS = count()
 
+TableCallback = Callable[[Mapping[bytes, int] | None], None]
+"""Receives the revision of each changed key, or None if any key may have changed. It runs in the
+apply step, so it must only schedule work that takes long."""
 
-class StoredResource(NamedTuple):
-    """A stored resource."""
+
+class TableSpec(NamedTuple):
+    """The declaration of a table. Tables may overlap."""
+
+    prefix: bytes
+    """A prefix under `/kvstore/`, which identifies the table."""
+    excluded: bytes = b""
+    """A longer prefix, ending in a slash, whose keys are too many to keep or to load."""
+    name_of: Callable[[bytes], Hashable] | None = None
+    """Parses a key into its name in `KeyTable.by_name`. Raises `ValidationError`."""
+
+    def holds(self, key: bytes) -> bool:
+        """Returns whether a key belongs to the table."""
+        return key.startswith(self.prefix) and not (self.excluded and key.startswith(self.excluded))
+
+
+class StoredKey(NamedTuple):
+    """The current state of a key."""
 
     value: bytes
     created: int
@@ -22,72 +42,36 @@ class StoredResource(NamedTuple):
     """The key's mod revision."""
     version: int = 1
     """The number of writes since the key was created."""
+    lease: int = 0
 
 
-class StoredKey(NamedTuple):
-    """A Consul node record or the leased key of a TTL check."""
+class KeyTable:
+    """The keys of one `TableSpec`."""
 
-    value: bytes
-    created: int
-    """The key's create revision."""
-    revision: int
-    """The key's mod revision."""
-    lease: int
-
-
-class ResourceTable:
-    """Resources by key, as unparsed bytes.
-
-    Only `kvstore.extensions.mesh` parses them, so a corrupt resource cannot affect the registry.
-    """
-
-    def __init__(self) -> None:
-        self.by_key: dict[bytes, StoredResource] = {}
+    def __init__(self, spec: TableSpec) -> None:
+        self.spec = spec
+        self.by_key: dict[bytes, StoredKey] = {}
+        self.by_name: dict[Any, tuple[bytes, bytes]] = {}
+        """Keys and values by name. If keys share a name, the last one written."""
         self.revision = 0
-        """No resource has been changed or deleted after this revision."""
+        """No key has been changed or deleted after this revision."""
+        self.version = next(_VERSIONS)
+        """Changes whenever a key does. It never repeats, even after a reload."""
 
     def put(self, key: bytes, kv: Any, revision: int) -> None:
-        """Applies a resource's current state. `kv` is None if it was deleted."""
+        """Applies a key's current state. `kv` is None if it was deleted. Raises
+        `ValidationError`."""
+        if self.spec.name_of is not None:
+            name = self.spec.name_of(key)
+            if kv is not None:
+                self.by_name[name] = key, kv.value
+            elif self.by_name.get(name, (b"",))[0] == key:
+                del self.by_name[name]
         self.revision = max(self.revision, revision)
+        self.version = next(_VERSIONS)
         if kv is None:
             self.by_key.pop(key, None)
         else:
-            self.by_key[key] = StoredResource(kv.value, kv.create_revision, revision, kv.version)
-
-
-class AddressTables:
-    """Sidecar addresses and Consul node records."""
-
-    def __init__(self) -> None:
-        self.addresses: dict[ServiceName, str] = {}
-        self.nodes: dict[str, tuple[bytes, bytes]] = {}
-        """The key and value of each node record, by lowercase node name."""
-        self.nodes_version = next(_VERSIONS)
-        """Changes whenever `nodes` does. It never repeats, even after a reload."""
-        self.consul_keys: dict[bytes, StoredKey] = {}
-
-    def put(self, key: bytes, kv: Any) -> None:
-        """Applies a key's current state. `kv` is None if it was deleted. Raises
-        `ValidationError`."""
-        if key.startswith(names.ADDRESSES_PREFIX):
-            service = names.service_of_key(key, names.ADDRESSES_PREFIX)
-            self.addresses.pop(service, None)
-            if kv is not None:
-                self.addresses[service] = kv.value.decode("ascii", "replace")
-        elif key.startswith(names.CONSUL_CATALOG_PREFIX):
-            self._put_consul_key(key, kv)
-
-    def _put_consul_key(self, key: bytes, kv: Any) -> None:
-        stored = None
-        if kv is None:
-            self.consul_keys.pop(key, None)
-        else:
-            stored = StoredKey(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
-            self.consul_keys[key] = stored
-        if key.startswith(names.NODES_PREFIX):
-            name = names.node_of_key(key).lower()
-            self.nodes_version = next(_VERSIONS)
-            if stored is not None:
-                self.nodes[name] = key, stored.value
-            elif self.nodes.get(name, (b"",))[0] == key:  # ignore a name that differs in case
-                del self.nodes[name]
+            self.by_key[key] = StoredKey(
+                kv.value, kv.create_revision, revision, kv.version, kv.lease
+            )

@@ -12,6 +12,7 @@ from kvstore.extensions.consul.flags import CONSUL_FLAGS
 EXTENSION = Extension(
     __name__,
     flags={"Consul API and remote datacenters": CONSUL_FLAGS},
+    tables="tables:TABLES",
     agent="config_files:ADDON",
     listeners=("listen-consul",),
     component="component:configure_consul",

@@ -105,17 +105,17 @@ class NodeKeys:
     async def run(self) -> None:
         """Keeps this copy current until canceled."""
         await self._catalog.wait_ready()
-        self._catalog.consul_callbacks.append(self._changed)
+        self._catalog.subscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
         try:
             self._changed(None)
             await asyncio.Future()
         finally:
-            self._catalog.consul_callbacks.remove(self._changed)
+            self._catalog.unsubscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
 
     def _changed(self, changes: Mapping[bytes, int] | None) -> None:
         """Queues changed keys for parsing. None means that any key may have changed."""
         if changes is None:
-            keys = self._revisions.keys() | self._catalog.consul_keys.keys()
+            keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
             self._pending = dict.fromkeys(keys, self._catalog.revision)
         else:
             self._pending.update(changes)
@@ -135,7 +135,7 @@ class NodeKeys:
         try:
             for key in list(islice(self._pending, limits.INDEXED_PER_ITERATION)):
                 revision = self._pending.pop(key)
-                stored = self._catalog.consul_keys.get(key)
+                stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
                 if stored is None:
                     self._delete(key, revision)
                 elif stored.revision != self._revisions.get(key):
@@ -144,7 +144,7 @@ class NodeKeys:
             self._schedule()
 
     def _put(self, key: bytes, stored: StoredKey) -> None:
-        value, created, revision, lease = stored
+        value, created, revision, _, lease = stored
         self._revisions[key] = revision
         if key.startswith(NODES_PREFIX):
             name = node_of_key(key)

@@ -24,6 +24,7 @@ EXTENSION = Extension(
     flags={"Workload identity": MESH_FLAGS},
     component="component:configure_mesh",
     always_on=True,
+    tables="services.config:TABLES",
     rpcs={
         "kvstore.identity.v1.Identity": {
             "checked": "Sign",

@@ -14,7 +14,10 @@ from typing import Any, Protocol
 from kvstore.base.go_values import json_object
 from kvstore.model.gateway_hostnames import definition_key, fixed_port_key, ports_in
 from kvstore.model.names import (
+    ADDRESSES_PREFIX,
     DEFAULT_NAMESPACE,
+    MESH_PREFIX,
+    NODES_PREFIX,
     InstanceName,
     ServiceName,
     namespace_key,
@@ -84,23 +87,25 @@ class AuthorizedCatalog:
     def sidecar_address(self, name: ServiceName) -> str:
         """Returns the address at which sidecars accept traffic for a service, or "" if it has none
         yet."""
-        return self._catalog.addresses.get(name, "") if self.may_read(name) else ""
+        _, address = self._catalog.table(ADDRESSES_PREFIX).by_name.get(name, (b"", b""))
+        return address.decode("ascii", "replace") if self.may_read(name) else ""
 
     def is_defined(self, name: ServiceName) -> bool:
         """Returns whether a service is registered or is defined by a mesh resource."""
         catalog = self._catalog
         return self.may_read(name) and (
-            catalog.service(name) is not None or definition_key(name) in catalog.documents.by_key
+            catalog.service(name) is not None
+            or definition_key(name) in catalog.table(MESH_PREFIX).by_key
         )
 
     def fixed_port(self, name: ServiceName) -> int:
         """Returns the gateway port of a non-HTTP service, or 0."""
-        found = self._catalog.documents.by_key.get(fixed_port_key(name))
+        found = self._catalog.table(MESH_PREFIX).by_key.get(fixed_port_key(name))
         return next(ports_in(found.value), 0) if found else 0
 
     def node(self, name: str) -> Mapping[str, Any]:
         """Returns the Consul record of a node, given its lowercase name."""
-        key, value = self._catalog.nodes.get(name, (b"", b"{}"))
+        key, value = self._catalog.table(NODES_PREFIX).by_name.get(name, (b"", b"{}"))
         if self._permissions is not None and not self._permissions.readable.covers(key, b""):
             return {}
         return json_object(value)
@@ -110,7 +115,11 @@ class AuthorizedCatalog:
         text = str(ip_address(address))
         # Searching the stored JSON is much faster than parsing every node.
         quoted = f'"{text}"'.encode()
-        names = [name for name, (_, value) in self._catalog.nodes.items() if quoted in value]
+        names = [
+            name
+            for name, (_, value) in self._catalog.table(NODES_PREFIX).by_name.items()
+            if quoted in value
+        ]
         return sorted(name for name in names if self.node(name).get("address") == text)
 
     def knows_namespace(self, namespace: str) -> bool:

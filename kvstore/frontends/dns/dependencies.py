@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeAlias
 
+from kvstore.model.names import NODES_PREFIX
+
 if TYPE_CHECKING:
     from kvstore.extensions.consul.dns.remote_cache import RemoteDependency
     from kvstore.model.names import ServiceName
@@ -50,9 +52,9 @@ class NamedNodesDependency(CombinedDependency):
 
     def version(self, catalog: Catalog) -> int:
         """Returns a number that increases if one of the records has changed since the last call."""
-        if self._checked_at != catalog.nodes_version:
-            self._checked_at = catalog.nodes_version
-            records = list(map(catalog.nodes.get, self.names))
+        if self._checked_at != catalog.table(NODES_PREFIX).version:
+            self._checked_at = catalog.table(NODES_PREFIX).version
+            records = list(map(catalog.table(NODES_PREFIX).by_name.get, self.names))
             if records != self._records:
                 self._records = records
                 self._version += 1

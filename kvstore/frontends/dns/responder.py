@@ -47,7 +47,7 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
-from kvstore.model.names import ServiceName
+from kvstore.model.names import NODES_PREFIX, ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import AuthState
 
@@ -203,7 +203,7 @@ class Responder:
             if isinstance(basis, NamedNodesDependency):
                 revisions.append(basis.version(self._catalog))
             elif isinstance(basis, NodesDependency):
-                revisions.append(self._catalog.nodes_version)
+                revisions.append(self._catalog.table(NODES_PREFIX).version)
             elif isinstance(basis, PreparedQueryDependency) and self._queries is not None:
                 revisions.append(self._queries.version)
             for each in basis.rest:

@@ -11,7 +11,9 @@ import pytest
 from kvstore.errors import EtcdError
 from kvstore.model.instances import Status
 from kvstore.model.names import (
+    ADDRESSES_PREFIX,
     GATEWAY_PREFIX,
+    MESH_PREFIX,
     USAGE_PREFIX,
     InstanceName,
     ServiceName,
@@ -182,9 +184,40 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
         registry = await cluster.leader()
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
-        assert registry.catalog.addresses == {PAYMENT: "127.83.12.1"}
+        assert registry.catalog.table(ADDRESSES_PREFIX).by_name == {PAYMENT: (key, b"127.83.12.1")}
         await registry.node.submit_batch([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
-        assert not registry.catalog.addresses
+        assert not registry.catalog.table(ADDRESSES_PREFIX).by_name
+
+
+@on_leaping_loop
+async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        catalog, node = registry.catalog, registry.node
+        plan, stray = GATEWAY_PREFIX + b"plans/gold", ADDRESSES_PREFIX + b"no-service"
+        seen: list[object] = []
+
+        def changed(changes: object) -> None:
+            seen.append((changes, list(catalog.table(GATEWAY_PREFIX).by_key)))
+
+        catalog.subscribe_table(GATEWAY_PREFIX, changed)
+        for key in (USAGE_PREFIX + b"2026-01-01/alice", MESH_PREFIX + b"x", stray, plan):
+            await put(node, key, b"{}")
+        assert seen == [({plan: node.revision}, [plan])]
+        assert list(catalog.strays) == [stray]
+        assert not catalog.table(b"/kvstore/undeclared/").by_key
+
+        seen.clear()
+        version = catalog.table(GATEWAY_PREFIX).version
+        catalog.load()
+        await catalog.wait_in_sync()
+        assert seen == [(None, [plan])]
+        assert catalog.table(GATEWAY_PREFIX).version != version
+
+        catalog.unsubscribe_table(GATEWAY_PREFIX, changed)
+        await node.submit_batch([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
+        assert len(seen) == 1
+        assert not catalog.table(GATEWAY_PREFIX).by_key
 
 
 @pytest.mark.patches
@@ -199,7 +232,7 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
             await put(registry.node, USAGE_PREFIX + b"2026-01-0%d/alice" % day, b"{}")
         with patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 4):
             late = await cluster.add("a")
-        assert list(late.catalog.gateway) == [GATEWAY_PREFIX + b"plans/gold"]
+        assert list(late.catalog.table(GATEWAY_PREFIX).by_key) == [GATEWAY_PREFIX + b"plans/gold"]
         assert late.catalog.instances == 25
         assert late.catalog.has_namespace("team")
         assert late.catalog.service_revision(PAYMENT) <= late.node.revision

@@ -23,7 +23,11 @@ from kvstore.frontends.http.cross_origin import address_of
 from kvstore.frontends.http.key_cache import sync_keys
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import (
+    DEFAULT_NAMESPACE,
+    NODES_PREFIX,
+    ServiceName,
+)
 from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.node import Node
@@ -85,5 +89,7 @@ class PreparedQueries:
         return parsed._replace(
             service=ServiceName(DEFAULT_NAMESPACE, label_of(service_name)),
             original_name=service_name,
-            query=QueryExecution(query, near, self._catalog.nodes, self._checks),
+            query=QueryExecution(
+                query, near, self._catalog.table(NODES_PREFIX).by_name, self._checks
+            ),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
@@ -13,6 +13,7 @@ from kvstore.extensions.mesh.ext_authz.limits import LOAD_BATCH_SIZE
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
+from kvstore.model.names import GATEWAY_PREFIX
 
 if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog
@@ -72,7 +73,7 @@ class PlanIndexSync:
         self._reload_requested = False
         self._missed: dict[bytes, None] = {}
         """Keys that changed during a full reload."""
-        catalog.gateway_callbacks.append(self._changed)
+        catalog.subscribe_table(GATEWAY_PREFIX, self._changed)
 
     async def read(self) -> None:
         """Reloads everything and waits until the index is up to date."""
@@ -80,7 +81,7 @@ class PlanIndexSync:
         assert self._reload_task is not None
         await asyncio.shield(self._reload_task)
 
-    def _changed(self, keys: Sequence[bytes] | None) -> None:
+    def _changed(self, keys: Iterable[bytes] | None) -> None:
         if keys is None:
             self._reload_requested = True
             if self._reload_task is None:
@@ -107,7 +108,7 @@ class PlanIndexSync:
         return keys + retried
 
     def _put(self, index: PlanIndex, key: bytes) -> None:
-        stored = self._catalog.gateway.get(key)
+        stored = self._catalog.table(GATEWAY_PREFIX).by_key.get(key)
         index.put(key, stored.value if stored else None)
 
     async def _read(self) -> None:
@@ -117,7 +118,11 @@ class PlanIndexSync:
             self._reload_requested = False
             self._missed.clear()
             fresh = PlanIndex()
-            relevant = [key for key in self._catalog.gateway if key.startswith(_PREFIXES)]
+            relevant = [
+                key
+                for key in self._catalog.table(GATEWAY_PREFIX).by_key
+                if key.startswith(_PREFIXES)
+            ]
             for count, key in enumerate(relevant, 1):
                 self._put(fresh, key)
                 if count % LOAD_BATCH_SIZE == 0:
@@ -131,7 +136,7 @@ class PlanIndexSync:
 
     async def close(self) -> None:
         """Unsubscribes from the catalog."""
-        self._catalog.gateway_callbacks.remove(self._changed)
+        self._catalog.unsubscribe_table(GATEWAY_PREFIX, self._changed)
         if self._reload_task is not None:
             self._reload_task.cancel()
             await asyncio.gather(self._reload_task, return_exceptions=True)

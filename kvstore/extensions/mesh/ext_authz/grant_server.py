@@ -17,6 +17,7 @@ from kvstore.extensions.mesh.ext_authz.limits import WRITE_BATCH_SIZE
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
+from kvstore.model.names import GATEWAY_PREFIX
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
@@ -122,7 +123,7 @@ class GrantServer:
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
-        records = self._catalog.gateway
+        records = self._catalog.table(GATEWAY_PREFIX).by_key
         quota, holder = (
             records.get(quota_key(name)),
             records.get(client_key(name.partition("/")[0])),

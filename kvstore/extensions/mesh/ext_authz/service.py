@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import Metric
@@ -20,6 +20,7 @@ from kvstore.extensions.mesh.ext_authz.limits import CLOSE_S
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
 from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.model.names import GATEWAY_PREFIX
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
@@ -52,13 +53,13 @@ class QuotaService:
     def register(self) -> None:
         """Registers the Check method."""
         self._interceptors.unary(self._table, _CHECK, self._check)
-        self._catalog.gateway_callbacks.append(self._changed)
+        self._catalog.subscribe_table(GATEWAY_PREFIX, self._changed)
         self._changed(None)
 
-    def _changed(self, _keys: Sequence[bytes] | None) -> None:
+    def _changed(self, _keys: Iterable[bytes] | None) -> None:
         """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
         import can take that long on a busy host."""
-        if self._preload_task is None and self._catalog.gateway:
+        if self._preload_task is None and self._catalog.table(GATEWAY_PREFIX).by_key:
             self._preload_task = asyncio.get_running_loop().create_task(self.components())
 
     def _check(self, call: Call) -> UnaryResult:

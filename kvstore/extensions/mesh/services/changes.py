@@ -43,15 +43,16 @@ from kvstore.extensions.mesh.services.permissions import (
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, put_op, unchanged
+from kvstore.model.names import MESH_PREFIX
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import StoredResource
+from kvstore.registry.catalog_tables import StoredKey
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import UserPermissions
 
 ResponseT = TypeVar("ResponseT", bound=Any)
-CurrentResources: TypeAlias = Mapping[bytes, StoredResource | None]
+CurrentResources: TypeAlias = Mapping[bytes, StoredKey | None]
 """The current resources by key. None means that the resource does not exist."""
 NewValues: TypeAlias = Mapping[bytes, bytes | None]
 """The new values by key. None deletes the resource."""
@@ -127,7 +128,7 @@ class MeshChanges:
             return loaded
         await self._catalog.catch_up()
         permissions = self._node.users.permissions(call.principal)
-        stored = dict(self._catalog.documents.by_key)
+        stored = dict(self._catalog.table(MESH_PREFIX).by_key)
         return await self._threads.run(
             lambda: without_denied(loaded, permissions, stored, writes=writes)
         )
@@ -179,7 +180,7 @@ class MeshChanges:
             users.permit_range(call.principal, key, b"")
             if writes:
                 users.permit_writing(call.principal, key)
-        by_key = self._catalog.documents.by_key
+        by_key = self._catalog.table(MESH_PREFIX).by_key
         return {key: by_key.get(key) for key in keys}
 
     async def _permit_slices(

@@ -12,12 +12,26 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
 from kvstore.extensions.mesh.names import DOMAIN, Scope
+from kvstore.model.names import (
+    ADDRESSES_PREFIX,
+    GATEWAY_PREFIX,
+    MESH_PREFIX,
+    USAGE_PREFIX,
+    service_of_key,
+)
 from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_tables import TableSpec
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot
 
 
+TABLES: Final = (
+    TableSpec(MESH_PREFIX),
+    TableSpec(GATEWAY_PREFIX, excluded=USAGE_PREFIX),
+    TableSpec(ADDRESSES_PREFIX, name_of=lambda key: service_of_key(key, ADDRESSES_PREFIX)),
+)
+"""The mesh's tables in the catalog: resources; plans, clients and quotas; sidecar addresses."""
 _PARSE_BATCH_SIZE: Final = 3
 """Number of resources parsed per event loop iteration. Each takes about a millisecond."""
 _LINK_INLINE_MAX: Final = 200
@@ -40,13 +54,13 @@ class MeshConfigSource:
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Registers `callback` to be called whenever the configuration may have changed. It must
         only schedule work."""
-        self._catalog.resource_callbacks.append(callback)
+        self._catalog.subscribe_table(MESH_PREFIX, lambda _changes: callback())
 
     async def snapshot(self) -> ConfigSnapshot:
         """Returns the current configuration snapshot. The same object is returned until something
         changes."""
         await self._catalog.wait_ready()
-        min_revision = self._catalog.documents.revision
+        min_revision = self._catalog.table(MESH_PREFIX).revision
         while self._snapshot is None or self._snapshot.revision < min_revision:
             if self._load_task is None:
                 self._load_task = asyncio.create_task(self._load())
@@ -60,7 +74,7 @@ class MeshConfigSource:
             from kvstore.extensions.mesh.config_cache import ConfigCache
 
             self._cache = cache = self._cache or ConfigCache(Scope(domain=self.domain))
-            stored = self._catalog.documents
+            stored = self._catalog.table(MESH_PREFIX)
             revision = stored.revision
             for count, _ in enumerate(cache.read(dict(stored.by_key)), 1):
                 if count % _PARSE_BATCH_SIZE == 0:

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.model import LATER_KINDS, Kind
 from kvstore.extensions.mesh.names import document_of_key
 from kvstore.extensions.mesh.services.permissions import keys_of_service
 from kvstore.model.names import ServiceName, ValidationError
-from kvstore.registry.catalog_tables import StoredResource
+from kvstore.registry.catalog_tables import StoredKey
 from kvstore.store.node.users import UserPermissions
 
 
@@ -29,7 +29,7 @@ def has_later_kinds(loaded: LoadResult) -> bool:
 def without_denied(
     loaded: LoadResult,
     permissions: UserPermissions | None,
-    stored: Mapping[bytes, StoredResource],
+    stored: Mapping[bytes, StoredKey],
     *,
     writes: bool,
 ) -> LoadResult:
@@ -53,7 +53,7 @@ def without_denied(
 def _denial(
     written: ParsedResource,
     permissions: UserPermissions,
-    old: StoredResource | None,
+    old: StoredKey | None,
     *,
     writes: bool,
 ) -> str:
@@ -68,7 +68,7 @@ def _denial(
 
 
 def slice_denial(
-    permissions: UserPermissions, key: bytes, old: StoredResource | None, new: bytes | None
+    permissions: UserPermissions, key: bytes, old: StoredKey | None, new: bytes | None
 ) -> str:
     """Returns why a user may not change an EndpointSlice, or an empty string. A slice directs
     traffic as a registration does, so the user must be allowed to register instances of the

@@ -27,7 +27,7 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.workloads import ServiceView, identity_of, service_view
 from kvstore.model.instances import Instance
-from kvstore.model.names import ServiceName, ValidationError, service_prefix
+from kvstore.model.names import MESH_PREFIX, ServiceName, ValidationError, service_prefix
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Principal, Users
@@ -86,7 +86,7 @@ def resource_not_found(
     """Returns the error for a missing resource, suggesting a similar name."""
     kind, _ = document_of_key(key)
     candidates = {}
-    for each in users.readable(principal, catalog.documents.by_key):
+    for each in users.readable(principal, catalog.table(MESH_PREFIX).by_key):
         if each.startswith(MESH_PREFIX + f"{kind}/".encode()):
             with suppress(ValidationError):  # clients can write arbitrary keys under the prefix
                 candidates[each.decode(errors="replace")] = title_of(each)

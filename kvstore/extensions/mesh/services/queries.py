@@ -45,11 +45,17 @@ from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.workloads import service_view
 from kvstore.frontends.grpc.call import Call
 from kvstore.model.instances import is_routable
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.model.names import (
+    DEFAULT_NAMESPACE,
+    MESH_PREFIX,
+    ServiceName,
+    ValidationError,
+    check_label,
+)
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import StoredResource
+from kvstore.registry.catalog_tables import StoredKey
 from kvstore.store.node.users import Principal, Users
 
 
@@ -84,7 +90,7 @@ class MeshQueries:
         namespace = request.namespace and check_label(request.namespace, "namespace")
         snapshot = await self._config.snapshot()
         permit_reading(self._users, call.principal, keys_of(kind, namespace, request.name))
-        by_key = dict(self._catalog.documents.by_key)
+        by_key = dict(self._catalog.table(MESH_PREFIX).by_key)
         stored = {key: by_key[key] for key in self._users.readable(call.principal, by_key)}
         filters = kind or "", namespace, request.name
         resources = await self._threads.run(
@@ -174,7 +180,7 @@ class MeshQueries:
 
 
 def _matching_resources(
-    stored: Mapping[bytes, StoredResource], snapshot: ConfigSnapshot, filters: tuple[str, str, str]
+    stored: Mapping[bytes, StoredKey], snapshot: ConfigSnapshot, filters: tuple[str, str, str]
 ) -> Iterator[Any]:
     """Yields the resources that match a kind, namespace and name. An empty filter matches
     everything."""
@@ -327,7 +333,7 @@ class MeshStatus:
         self,
         messages: Sequence[Any],
         snapshot: ConfigSnapshot,
-        stored: Mapping[bytes, StoredResource],
+        stored: Mapping[bytes, StoredKey],
         user: Principal | None,
     ) -> None:
         """Sets `status` in Document messages. `stored` has all resources, readable or not.

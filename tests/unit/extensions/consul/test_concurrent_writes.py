@@ -16,7 +16,10 @@ from kvstore.extensions.consul import kv_store
 from kvstore.extensions.consul.limits import SWEEP_S
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.storage import Leases
-from kvstore.model.names import ServiceName
+from kvstore.model.names import (
+    CONSUL_CATALOG_PREFIX,
+    ServiceName,
+)
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_leaping_loop
 
@@ -100,7 +103,10 @@ async def test_an_expiry_does_not_undo_a_later_update(
         await api.register("web", Check=HEARTBEAT)
         await api.put("agent/check/register", {**UP, "ServiceID": service_id})
         registry = await api.opened.world.leader()
-        (lease,) = filter(None, (each.lease for each in registry.catalog.consul_keys.values()))
+        (lease,) = filter(
+            None,
+            (each.lease for each in registry.catalog.table(CONSUL_CATALOG_PREFIX).by_key.values()),
+        )
         await overtake(
             other, lambda: Leases(registry.node).revoke(lease), "agent/check/pass/up", held=key
         )

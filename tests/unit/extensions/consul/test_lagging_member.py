@@ -9,7 +9,10 @@ import pytest
 
 from kvstore.extensions.consul import registration
 from kvstore.model.instances import Status
-from kvstore.model.names import ServiceName
+from kvstore.model.names import (
+    CONSUL_CATALOG_PREFIX,
+    ServiceName,
+)
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.registry.cluster import lagging, payment
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -140,7 +143,9 @@ async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -
             await ahead.put(*ADD_CHECK)
         await behind.put("agent/service/deregister/web")
         await leader.catalog.catch_up()
-        assert any(each.lease for each in leader.catalog.consul_keys.values())
+        assert any(
+            each.lease for each in leader.catalog.table(CONSUL_CATALOG_PREFIX).by_key.values()
+        )
 
 
 @pytest.mark.patches

@@ -7,7 +7,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from kvstore.model.names import ServiceName
+from kvstore.model.names import (
+    NODES_PREFIX,
+    ServiceName,
+)
 from kvstore.registry.catalog import CatalogEntry
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
@@ -69,9 +72,9 @@ async def test_all_kinds_in_one_revision(tmp_path: Path) -> None:
         assert read == [results[0], results[2], results[3]]
         # DNS serves nodes from each member's catalog.
         catalog = next(iter(consul.opened.world.registries.values())).catalog
-        assert json.loads(catalog.nodes["ext"][1])["meta"] == {"rack": "4"}
+        assert json.loads(catalog.table(NODES_PREFIX).by_name["ext"][1])["meta"] == {"rack": "4"}
         await txn(consul, node("delete"))
-        assert not catalog.nodes
+        assert not catalog.table(NODES_PREFIX).by_name
 
 
 @on_loop

@@ -12,9 +12,15 @@ from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.responder import Deferred, Responder
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.model.instances import Instance, encode
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.names import (
+    ADDRESSES_PREFIX,
+    DEFAULT_NAMESPACE,
+    MESH_PREFIX,
+    InstanceName,
+    ServiceName,
+)
 from kvstore.registry.catalog import CatalogEntry, Delta, DeltaCallback, Service, Subscription
-from kvstore.registry.catalog_tables import ResourceTable
+from kvstore.registry.catalog_tables import KeyTable, TableSpec
 
 __all__ = ("ResponderHarness", "FakeCatalog", "instance")
 
@@ -42,11 +48,21 @@ class FakeCatalog:
             ServiceName("default", "payment"): "127.83.12.1",
             ServiceName("team", "mail"): "no address",
         }
-        self.documents = ResourceTable()
+        self.documents = KeyTable(TableSpec(MESH_PREFIX))
         self.nodes: dict[str, tuple[bytes, bytes]] = {}
         self.nodes_version = 0
         self._subscriptions: dict[Subscription, None] = {}
         self.put(*instances)
+
+    def table(self, prefix: bytes) -> KeyTable:
+        if prefix == MESH_PREFIX:
+            return self.documents
+        table = KeyTable(TableSpec(prefix))
+        if prefix == ADDRESSES_PREFIX:
+            table.by_name = {name: (b"", ip.encode()) for name, ip in self.addresses.items()}
+        else:
+            table.by_name, table.version = self.nodes, self.nodes_version
+        return table
 
     def put(self, *instances: Instance) -> None:
         self.write(*((each.name, encode(each)) for each in instances))

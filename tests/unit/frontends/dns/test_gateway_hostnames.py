@@ -10,7 +10,7 @@ from kvstore.extensions.mesh.agent.gateway.ports import resources
 from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.catalog_tables import StoredResource
+from kvstore.registry.catalog_tables import StoredKey
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
 GATEWAY = {"service": "gateway", "ports": {"http": 8080, "https": 8443}}
@@ -27,7 +27,7 @@ def fake_catalog() -> FakeCatalog:
     )
     written = dict(resources(ServiceName("default", "redis"), 6379, 20_017))
     written[b"/kvstore/mesh/service/default/shop"] = b"{}"
-    found.documents.by_key = {key: StoredResource(value, 1, 1) for key, value in written.items()}
+    found.documents.by_key = {key: StoredKey(value, 1, 1) for key, value in written.items()}
     return found
 
 

@@ -9,7 +9,10 @@ from kvstore.extensions.mesh.manifest_parser import encode
 from kvstore.extensions.mesh.services import config as mesh_config
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.traffic import DestinationRule
-from kvstore.model.names import ServiceName
+from kvstore.model.names import (
+    MESH_PREFIX,
+    ServiceName,
+)
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.registry.cluster import registry_cluster
@@ -23,7 +26,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         registry = await cluster.follower()
         revisions: list[int] = []
         source = MeshConfigSource(registry.catalog)
-        source.subscribe(lambda: revisions.append(registry.catalog.documents.revision))
+        source.subscribe(lambda: revisions.append(registry.catalog.table(MESH_PREFIX).revision))
         assert (await source.snapshot()).policies.documents == []
         assert await source.snapshot() is await source.snapshot()
         for number in range(5):

@@ -17,6 +17,9 @@ from kvstore.extensions.mesh.quotas.ledger import Grant
 from kvstore.extensions.mesh.quotas.names import client_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS, make_plan
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.model.names import (
+    GATEWAY_PREFIX,
+)
 from kvstore.pb import authorization_pb2, rpc_pb2
 from tests.support import token_kinds
 from tests.unit.extensions.mesh.ext_authz.cluster import (
@@ -165,7 +168,7 @@ async def test_per_service_quotas(tmp_path: Path) -> None:
         assert metrics(cluster, "a")["kvstore_gateway_calls_total", "gold", "passed"] == 11
 
         def quotas() -> list[bytes]:
-            stored = cluster.world.registries["a"].service.catalog.gateway
+            stored = cluster.world.registries["a"].service.catalog.table(GATEWAY_PREFIX).by_key
             return [each for each in stored if b"/quotas/" in each]
 
         assert len(quotas()) == 3
@@ -414,7 +417,11 @@ async def test_client_can_be_renamed_with_its_keys(tmp_path: Path) -> None:
         alice, bob = client_key("alice"), client_key("bob")
         kv = InProcessCalls(cluster.apis["a"].table)
         put = rpc_pb2.PutRequest(
-            key=bob, value=cluster.world.registries["a"].service.catalog.gateway[alice].value
+            key=bob,
+            value=cluster.world.registries["a"]
+            .service.catalog.table(GATEWAY_PREFIX)
+            .by_key[alice]
+            .value,
         )
         await kv.call_raw("/etcdserverpb.KV/Put", put.SerializeToString(), ANONYMOUS)
         assert (await cluster.check("a", secret)).upstream_headers["x-api-client"] == "alice"
