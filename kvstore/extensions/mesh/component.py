@@ -68,7 +68,7 @@ def add_services(
             MeshConfigSource(registry.catalog, identities.domain), ProxyCollector(node)
         )
         MeshApi(registry, interceptors, *api.parts.add(mesh)).register(table)
-        GatewayService(node, interceptors, api.members).register(table)
+        api.parts.add(GatewayService(node, interceptors, api.members)).register(table)
 
 
 @asynccontextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
@@ -14,9 +13,8 @@ if TYPE_CHECKING:
 
 APPLIED_METHOD: Final = "gateway_heard"
 """The peer RPC that returns whether a member has applied a revision."""
-_FLUSH_METHOD: Final = "gateway_counted"
 _CATCH_UP_METHOD: Final = "catch_up"
-_RESPONSE_TIMEOUT_S: Final = 1.0
+RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 _POLL_INTERVAL_S: Final = 0.005
 
@@ -26,33 +24,21 @@ class MemberBarrier:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.write_usage: Callable[[], Awaitable[None]] | None = None
-        """Flushes the usage counters to the store. Set by the quota service."""
         node.register_rpc(APPLIED_METHOD, self._handle_applied)
-        node.register_rpc(_FLUSH_METHOD, self._handle_flush)
         node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not
         confirm in time."""
-        return await self._broadcast(APPLIED_METHOD, revision)
+        return await self.broadcast(APPLIED_METHOD, revision)
 
     async def catch_up(self) -> None:
         """Waits until every member that responds in time has applied all acknowledged entries."""
-        await self._broadcast(_CATCH_UP_METHOD, 0)
+        await self.broadcast(_CATCH_UP_METHOD, 0)
 
-    async def flush_usage(self) -> list[int]:
-        """Waits until every member has flushed its usage counters. Returns the IDs of members that
-        did not confirm."""
-        unresponsive = await self._broadcast(_FLUSH_METHOD, 0)
-        try:
-            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
-                await self._handle_flush(0)
-        except (EtcdError, TimeoutError):
-            unresponsive.append(self._node.member_id)
-        return unresponsive
-
-    async def _broadcast(self, method: str, request: int) -> list[int]:
+    async def broadcast(self, method: str, request: int) -> list[int]:
+        """Calls a peer RPC on the other members. Returns the IDs of those that did not return
+        True in time."""
         members = self._node.remote_members
         confirmations = await asyncio.gather(
             *(self._confirms(each, method, request) for each in members)
@@ -61,7 +47,7 @@ class MemberBarrier:
 
     async def _confirms(self, member: int, method: str, request: int) -> bool:
         try:
-            return await self._node.calls.call(member, method, request, _RESPONSE_TIMEOUT_S) is True
+            return await self._node.calls.call(member, method, request, RESPONSE_TIMEOUT_S) is True
         except EtcdError as error:
             detach(error)
             return False
@@ -69,14 +55,9 @@ class MemberBarrier:
     async def _handle_applied(self, revision: Any) -> bool:
         if type(revision) is not int:
             raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
-        deadline = self._node.clock() + _RESPONSE_TIMEOUT_S
+        deadline = self._node.clock() + RESPONSE_TIMEOUT_S
         while self._node.revision < revision:
             if self._node.clock() > deadline:
                 return False
             await asyncio.sleep(_POLL_INTERVAL_S)
-        return True
-
-    async def _handle_flush(self, _request: Any) -> bool:
-        if self.write_usage is not None:
-            await self.write_usage()
         return True

@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
 from kvstore.extensions.mesh.ext_authz.limits import CLOSE_S
+from kvstore.extensions.mesh.services.gateway import GatewayService
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
 from kvstore.frontends.grpc.services.method_table import GrpcApi
@@ -47,8 +48,9 @@ class QuotaService:
         self.collector = QuotaCollector()
         self._authenticator = api.authenticator
         self._node.register_rpc(_GRANTS, self._grant)
-        assert api.members is not None
-        api.members.write_usage = self._write_usage
+        gateway = api.parts.get(GatewayService)
+        assert gateway is not None
+        gateway.write_usage = self._write_usage
 
     def register(self) -> None:
         """Registers the Check method."""

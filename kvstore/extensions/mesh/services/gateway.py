@@ -6,7 +6,9 @@ returns once every reachable member has applied it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, MutableMapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from kvstore.errors import Code, EtcdError
@@ -48,7 +50,7 @@ from kvstore.extensions.mesh.quotas.usage import counted, day_of
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
-from kvstore.frontends.grpc.member_barrier import MemberBarrier
+from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.model.names import ValidationError
 from kvstore.pb import gateway_pb2 as pb
@@ -69,6 +71,9 @@ _CONTENDED: Final = EtcdError(
 ClientUpdate = Callable[[Client], Client]
 T = TypeVar("T")
 
+_FLUSH_METHOD: Final = "gateway_counted"
+"""The peer RPC that makes a member write its usage counters."""
+
 
 class GatewayService(GrpcService):
     """Implements kvstore.gateway.v1.Gateway."""
@@ -79,6 +84,14 @@ class GatewayService(GrpcService):
     def __init__(self, node: Node, interceptors: Interceptors, members: MemberBarrier) -> None:
         super().__init__(node, interceptors)
         self._members = members
+        self.write_usage: Callable[[], Awaitable[None]] | None = None
+        """Flushes this member's usage counters to the store. Set by the quota service."""
+        node.register_rpc(_FLUSH_METHOD, self._flush_usage)
+
+    async def _flush_usage(self, _request: object = None) -> bool:
+        if self.write_usage is not None:
+            await self.write_usage()
+        return True
 
     # ---- plans ---------------------------------------------------------------------------------
 
@@ -287,7 +300,10 @@ class GatewayService(GrpcService):
         # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
         await keys.range(first)
-        await self._members.flush_usage()
+        await self._members.broadcast(_FLUSH_METHOD, 0)
+        with suppress(EtcdError, TimeoutError):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                await self._flush_usage()
         response = pb.GetUsageResponse()
         now_ms = self._node.wall_ms()
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
