@@ -55,6 +55,8 @@ class Extension(NamedTuple):
     a tuple of `kvstore.registry.catalog_tables.TableSpec`."""
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
+    api_handlers: str = ""
+    """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""

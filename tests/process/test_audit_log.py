@@ -16,7 +16,8 @@ import dns.query
 import grpc
 import pytest
 
-from kvstore.extensions.ui.routes import BASE, ROUTES
+from kvstore.extensions.ui.request import BASE
+from kvstore.extensions.ui.routes import ROUTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2  # noqa: F401 - for message_types
 from kvstore.testing import TemporaryCluster

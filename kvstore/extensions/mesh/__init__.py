@@ -41,6 +41,7 @@ EXTENSION = Extension(
             "checked": "StreamAggregatedResources DeltaAggregatedResources"
         },
     },
+    api_handlers="ui.mesh:HANDLERS",
     agent="agent.addon:ADDON",
     commands={
         "mesh": CommandEntry(

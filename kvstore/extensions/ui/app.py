@@ -14,8 +14,6 @@ from aiohttp import web
 
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.mesh.ui.gateway import GatewayHandlers
-from kvstore.extensions.mesh.ui.mesh import MeshHandlers
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
 from kvstore.extensions.ui.events import EventHandlers
@@ -23,9 +21,9 @@ from kvstore.extensions.ui.keys import KeyHandlers
 from kvstore.extensions.ui.openapi import OpenApiHandlers
 from kvstore.extensions.ui.overview import OverviewHandlers
 from kvstore.extensions.ui.registration import RegistrationHandlers
-from kvstore.extensions.ui.request import ApiRequest, reject
+from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute, reject
 from kvstore.extensions.ui.response import UiApiError, respond, to_api_error
-from kvstore.extensions.ui.routes import BASE, ROUTES, ApiRoute
+from kvstore.extensions.ui.routes import EXTENSION_HANDLERS, ROUTES
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
@@ -63,8 +61,7 @@ class WebUi(HttpApi):
             HistoryHandlers(context),
             self._events,
             KeyHandlers(context),
-            MeshHandlers(context),
-            GatewayHandlers(context),
+            *(each(context) for each in EXTENSION_HANDLERS),
             ClusterHandlers(context, self.stats),
             self._login,
             OpenApiHandlers(),

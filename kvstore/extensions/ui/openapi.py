@@ -8,9 +8,9 @@ from typing import Any, Final
 from aiohttp import web
 
 from kvstore import __version__
-from kvstore.extensions.ui.request import ApiRequest
+from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute, Param
 from kvstore.extensions.ui.response import respond
-from kvstore.extensions.ui.routes import BASE, ROUTES, ApiRoute, Param
+from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.schemas import NAMES, SCHEMAS
 
 _JSON: Final = "application/json"

@@ -5,15 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from urllib.parse import parse_qsl
 
 from aiohttp import web
 
 from kvstore.base.audit_notes import note_body
-from kvstore.extensions.ui import limits
+from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError
-from kvstore.extensions.ui.routes import BASE, ApiRoute, Param
+from kvstore.extensions.ui.schemas import Schema
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import parse_body, read_body
@@ -28,6 +28,62 @@ T = TypeVar("T")
 _TRUE: Final = frozenset(("true", "1", "yes", "on", ""))
 """A parameter without a value, such as `?cluster`, is true."""
 _FALSE: Final = frozenset(("false", "0", "no", "off"))
+BASE: Final = "/api/v1"
+
+
+class Param(NamedTuple):
+    """A query parameter or request header."""
+
+    name: str
+    description: str
+    default: str | int | bool | bytes = ""
+    """The default value, whose type is the parameter's type. Bytes indicate a key or key prefix."""
+    maximum: int = 2**63 - 1
+    """The maximum value of an integer parameter."""
+    choices: tuple[str, ...] = ()
+    """The allowed values of a string parameter. Empty allows any."""
+    form: Schema = schemas.ANY
+    """Further constraints for the OpenAPI document. The handler enforces them."""
+
+
+class ApiRoute(NamedTuple):
+    """One API operation."""
+
+    name: str
+    """The operation ID, which is also the name of the handler method."""
+    method: str
+    path: str
+    description: str
+    response: Schema
+    params: tuple[Param, ...] = ()
+    headers: tuple[Param, ...] = ()
+    body: Schema | None = None
+    """The schema of the JSON request body."""
+    takes_bytes: bool = False
+    """Whether the request body is raw bytes rather than JSON."""
+    other_types: tuple[str, ...] = ()
+    """Response content types other than JSON."""
+    creates: bool = False
+    """Whether the operation returns 201 when it creates something."""
+    is_open: bool = False
+    """Whether the operation is available without authentication."""
+
+    @property
+    def is_write(self) -> bool:
+        """Whether the operation is a write."""
+        return self.method != "GET"
+
+    @property
+    def needs_catalog(self) -> bool:
+        """Whether the operation needs the service catalog to be loaded."""
+        return self.path.split("/")[1] in ("overview", "services", "find", "events")
+
+
+ANY_NAMESPACE: Final = Param(
+    "namespace",
+    "Limit the results to this namespace. Empty means all namespaces.",
+    form=schemas.MAYBE_LABEL,
+)
 
 
 def reject(message: str, do: str = "Correct the request.") -> NoReturn:

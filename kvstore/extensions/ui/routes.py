@@ -2,69 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-from kvstore.extensions.mesh.quotas.limits import USAGE_DAYS
+from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits, schemas
-from kvstore.extensions.ui.schemas import Schema
-
-BASE: Final = "/api/v1"
-
-
-class Param(NamedTuple):
-    """A query parameter or request header."""
-
-    name: str
-    description: str
-    default: str | int | bool | bytes = ""
-    """The default value, whose type is the parameter's type. Bytes indicate a key or key prefix."""
-    maximum: int = 2**63 - 1
-    """The maximum value of an integer parameter."""
-    choices: tuple[str, ...] = ()
-    """The allowed values of a string parameter. Empty allows any."""
-    form: Schema = schemas.ANY
-    """Further constraints for the OpenAPI document. The handler enforces them."""
-
-
-class ApiRoute(NamedTuple):
-    """One API operation."""
-
-    name: str
-    """The operation ID, which is also the name of the handler method."""
-    method: str
-    path: str
-    description: str
-    response: Schema
-    params: tuple[Param, ...] = ()
-    headers: tuple[Param, ...] = ()
-    body: Schema | None = None
-    """The schema of the JSON request body."""
-    takes_bytes: bool = False
-    """Whether the request body is raw bytes rather than JSON."""
-    other_types: tuple[str, ...] = ()
-    """Response content types other than JSON."""
-    creates: bool = False
-    """Whether the operation returns 201 when it creates something."""
-    is_open: bool = False
-    """Whether the operation is available without authentication."""
-
-    @property
-    def is_write(self) -> bool:
-        """Whether the operation is a write."""
-        return self.method != "GET"
-
-    @property
-    def needs_catalog(self) -> bool:
-        """Whether the operation needs the service catalog to be loaded."""
-        return self.path.split("/")[1] in ("overview", "services", "find", "events")
-
+from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRoute, Param
 
 _NAMESPACE: Final = Param("namespace", "Namespace of the service.", "default", form=schemas.LABEL)
-_ANY_NAMESPACE: Final = Param(
-    "namespace",
-    "Limit the results to this namespace. Empty means all namespaces.",
-    form=schemas.MAYBE_LABEL,
-)
 _AFTER: Final = Param("after", "Pagination cursor: the `next` value of the previous response.")
 _KEYS_AFTER: Final = _AFTER._replace(form=schemas.CURSOR)
 _IF_MATCH: Final = Param(
@@ -92,7 +36,7 @@ _SERVICES: Final = (
         "List services, least healthy first.",
         schemas.SERVICES,
         (
-            _ANY_NAMESPACE,
+            ANY_NAMESPACE,
             Param(
                 "filter",
                 "Search words, all of which must occur in the service's name, tags, versions, "
@@ -320,55 +264,6 @@ _KEYS: Final = (
 )
 _CLUSTER: Final = (
     ApiRoute(
-        "mesh_calls",
-        "GET",
-        "/mesh/calls",
-        "Get request rate, latency and errors between services. Sidecars report only while this "
-        "endpoint is being polled.",
-        schemas.CALLS,
-    ),
-    ApiRoute(
-        "mesh_policies",
-        "GET",
-        "/mesh/policies",
-        "List the applied mesh resources, including the status of Gateway API resources.",
-        schemas.POLICIES,
-        (_ANY_NAMESPACE,),
-    ),
-    ApiRoute(
-        "mesh_proxies",
-        "GET",
-        "/mesh/proxies",
-        "List the connected proxies and any configuration that they rejected.",
-        schemas.PROXIES,
-    ),
-    ApiRoute(
-        "gateway_keys",
-        "GET",
-        "/gateway/keys",
-        "List the gateway's clients with their usage plans and the age of their API keys.",
-        schemas.CLIENTS,
-    ),
-    ApiRoute(
-        "gateway_plans",
-        "GET",
-        "/gateway/plans",
-        "List the usage plans and their quotas.",
-        schemas.PLANS,
-    ),
-    ApiRoute(
-        "gateway_usage",
-        "GET",
-        "/gateway/usage",
-        "Get request counts per client, newest first. Times are in UTC.",
-        schemas.USAGE,
-        (
-            Param("client", "Return only this client's usage.", form=schemas.CLIENT),
-            Param("by", "Aggregation period.", "day", choices=("day", "hour")),
-            Param("days", "Number of days to include.", USAGE_DAYS, USAGE_DAYS),
-        ),
-    ),
-    ApiRoute(
         "cluster",
         "GET",
         "/cluster",
@@ -402,6 +297,10 @@ _CLUSTER: Final = (
     ),
 )
 
-ROUTES: Final = (*_SERVICES, *_INSTANCES, *_EVENTS, *_KEYS, *_CLUSTER)
+EXTENSION_HANDLERS: Final = [each for group in declared("api_handlers") for each in group]
+"""The `HandlerGroup` classes of other extensions."""
+_EXTENSIONS: Final[list[ApiRoute]] = [route for each in EXTENSION_HANDLERS for route in each.routes]
+
+ROUTES: Final = (*_SERVICES, *_INSTANCES, *_EVENTS, *_KEYS, *_EXTENSIONS, *_CLUSTER)
 """All routes, with paths relative to BASE. {key} matches the rest of the path, including
 slashes."""

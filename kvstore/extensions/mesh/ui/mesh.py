@@ -1,4 +1,4 @@
-"""Read-only mesh endpoints: traffic between services, applied resources and proxy status."""
+"""The mesh's read-only endpoints of the HTTP API: traffic, resources, proxies and API keys."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from aiohttp import web
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.quotas.limits import CLIENT_CHARS_MAX, USAGE_DAYS
+from kvstore.extensions.mesh.quotas.records import client_json, plan_json, usage_json
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.status.summary import with_status
 from kvstore.extensions.mesh.traffic_stats import (
@@ -19,10 +21,21 @@ from kvstore.extensions.mesh.traffic_stats import (
 )
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.representations import timestamp
-from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
+from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRequest, ApiRoute, HandlerGroup, Param
 from kvstore.extensions.ui.response import respond
+from kvstore.extensions.ui.schemas import (
+    ANY_OBJECT,
+    AT_REVISION,
+    FLAG,
+    STRINGS,
+    list_of,
+    object_of,
+    string_up_to,
+    with_fields,
+)
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.names import ServiceName
+from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
 from kvstore.registry.authorization import PRINCIPAL, may_read
@@ -34,9 +47,45 @@ from kvstore.store.node.users import MEMBER, UserPermissions
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
 _STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"
 
+CLIENT: Final = string_up_to(
+    CLIENT_CHARS_MAX, pattern="^([A-Za-z0-9]([A-Za-z0-9._@+-]*[A-Za-z0-9])?)?$"
+)
+CALLS: Final = with_fields(AT_REVISION, calls=list_of(ANY_OBJECT))
+POLICIES: Final = with_fields(AT_REVISION, policies=list_of(ANY_OBJECT))
+PROXIES: Final = with_fields(AT_REVISION, proxies=list_of(ANY_OBJECT), silent_members=STRINGS)
+CLIENTS: Final = object_of(keys=list_of(ANY_OBJECT))
+PLANS: Final = object_of(plans=list_of(ANY_OBJECT))
+USAGE: Final = object_of(usage=list_of(ANY_OBJECT), more=FLAG)
+
 
 class MeshHandlers(HandlerGroup):
     """Serves the /mesh endpoints."""
+
+    routes = (
+        ApiRoute(
+            "mesh_calls",
+            "GET",
+            "/mesh/calls",
+            "Get request rate, latency and errors between services. Sidecars report only while "
+            "this endpoint is being polled.",
+            CALLS,
+        ),
+        ApiRoute(
+            "mesh_policies",
+            "GET",
+            "/mesh/policies",
+            "List the applied mesh resources, including the status of Gateway API resources.",
+            POLICIES,
+            (ANY_NAMESPACE,),
+        ),
+        ApiRoute(
+            "mesh_proxies",
+            "GET",
+            "/mesh/proxies",
+            "List the connected proxies and any configuration that they rejected.",
+            PROXIES,
+        ),
+    )
 
     def __init__(self, context: ServerContext) -> None:
         super().__init__(context)
@@ -150,3 +199,70 @@ class _Traffic:
             detach(error)
         except TimeoutError:
             pass
+
+
+# ---- gateway ------------------------------------------------------------------------------------
+# Read-only API gateway endpoints: clients and their API keys, usage plans and usage.
+
+
+_SERVICE: Final = "/kvstore.gateway.v1.Gateway/"
+
+
+class GatewayHandlers(HandlerGroup):
+    """Serves the data that `kvstore gateway key list`, `plan list` and `usage` print."""
+
+    routes = (
+        ApiRoute(
+            "gateway_keys",
+            "GET",
+            "/gateway/keys",
+            "List the gateway's clients with their usage plans and the age of their API keys.",
+            CLIENTS,
+        ),
+        ApiRoute(
+            "gateway_plans",
+            "GET",
+            "/gateway/plans",
+            "List the usage plans and their quotas.",
+            PLANS,
+        ),
+        ApiRoute(
+            "gateway_usage",
+            "GET",
+            "/gateway/usage",
+            "Get request counts per client, newest first. Times are in UTC.",
+            USAGE,
+            (
+                Param("client", "Return only this client's usage.", form=CLIENT),
+                Param("by", "Aggregation period.", "day", choices=("day", "hour")),
+                Param("days", "Number of days to include.", USAGE_DAYS, USAGE_DAYS),
+            ),
+        ),
+    )
+
+    async def gateway_keys(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /gateway/keys"""
+        response = await self._calls.call(
+            f"{_SERVICE}ListKeys", gateway_pb2.ListKeysRequest(), req.caller
+        )
+        return respond({"keys": [client_json(each) for each in response.clients]})
+
+    async def gateway_plans(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /gateway/plans"""
+        response = await self._calls.call(
+            f"{_SERVICE}ListPlans", gateway_pb2.ListPlansRequest(), req.caller
+        )
+        return respond({"plans": [plan_json(each) for each in response.plans]})
+
+    async def gateway_usage(self, req: ApiRequest) -> web.StreamResponse:
+        """GET /gateway/usage"""
+        by_hour = req.text("by") == "hour"
+        request = gateway_pb2.GetUsageRequest(
+            client=req.text("client"), by_hour=by_hour, days=req.number("days")
+        )
+        response = await self._calls.call(f"{_SERVICE}GetUsage", request, req.caller)
+        usage = [usage_json(each, by_hour=by_hour) for each in response.usage]
+        return respond({"usage": usage, "more": response.more})
+
+
+HANDLERS: Final = (MeshHandlers, GatewayHandlers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.extensions.ui.routes import BASE
+from kvstore.extensions.ui.request import BASE
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import gateway_pb2 as pb
 from tests.support.site import site

@@ -11,7 +11,8 @@ from typing import Any, Final, cast
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from kvstore.extensions.ui.routes import BASE, ROUTES
+from kvstore.extensions.ui.request import BASE
+from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
 from kvstore.security.settings import LoginConfig
 from tests.support.frontend_users import Users
