@@ -27,7 +27,7 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.workloads import ServiceView, identity_of, service_view
 from kvstore.model.instances import Instance
-from kvstore.model.names import MESH_PREFIX, ServiceName, ValidationError, service_prefix
+from kvstore.model.names import ServiceName, ValidationError, service_prefix
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Principal, Users

@@ -201,10 +201,6 @@ class _Traffic:
             pass
 
 
-# ---- gateway ------------------------------------------------------------------------------------
-# Read-only API gateway endpoints: clients and their API keys, usage plans and usage.
-
-
 _SERVICE: Final = "/kvstore.gateway.v1.Gateway/"
 
 
