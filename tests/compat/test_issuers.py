@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, mesh
-from kvstore.extensions.mesh.agent.jwks import limits
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.envoy import tokens
 from kvstore.extensions.mesh.envoy.translation import Translation
@@ -163,7 +162,7 @@ def test_key_rotation_and_revocation_with_malformed_rules_present(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens, "AGENT_KEYS_MS", 1_000)
-    monkeypatch.setattr(limits, "REFRESH_S", 0.1)
+    monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.REFRESH_S", 0.1)
     issuer, program = Issuer(), EchoBackend("payment")
     rules = [{"issuer": "by-uri", "jwksUri": f"{issuer.name}/keys"}]
     rules += [{"issuer": f"malformed-{at}", **each} for at, each in enumerate(MALFORMED)]

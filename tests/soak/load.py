@@ -25,7 +25,7 @@ from benchmarks.generator.connection import ConnectionLostError
 from kvstore.client import Client, KvError
 from kvstore.client.registry import Instance
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.xds.limits import REQUEST_CACHE_SIZE
+from kvstore.extensions.mesh.xds.messages import REQUEST_CACHE_SIZE
 from kvstore.frontends.dns.limits import CACHE_NAMES_MAX
 from kvstore.registry.limits import RECENT_DELTAS
 

@@ -10,8 +10,8 @@ import asyncio
 import logging
 import signal
 from contextlib import suppress
+from typing import Final
 
-from kvstore.agent.containers import limits
 from kvstore.agent.containers.engine import Engine, EngineError, Event
 from kvstore.agent.containers.labels import Host
 from kvstore.agent.containers.reconciler import ContainerReconciler
@@ -19,6 +19,12 @@ from kvstore.agent.exits import AgentExit
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
+
+RESYNC_INTERVAL_S: Final = 60.0
+"""Interval between full resynchronizations, which catch missed events."""
+BACKOFF_MIN_S: Final = 0.2
+BACKOFF_MAX_S: Final = 5.0
+"""Maximum delay of the exponential backoff for reconnecting to the engine."""
 
 _LOG = logging.getLogger(__name__)
 _IGNORED_EVENTS = ("exec_", "attach", "detach", "resize", "top")
@@ -78,14 +84,14 @@ class ContainersAgent:
 
     async def _watch_events(self) -> None:
         """Processes engine events, and resynchronizes after every reconnect."""
-        backoff_s = limits.BACKOFF_MIN_S
+        backoff_s = BACKOFF_MIN_S
         unreachable = False
         while True:
             try:
                 async with self._engine.events() as events:
                     await self._resync()
                     _LOG.info("watching containers at %s", self._engine.path)
-                    unreachable, backoff_s = False, limits.BACKOFF_MIN_S
+                    unreachable, backoff_s = False, BACKOFF_MIN_S
                     async for event in events:
                         self._handle_event(event)
                 raise EngineError("connection closed by the engine")
@@ -99,11 +105,11 @@ class ContainersAgent:
                     )
                 unreachable = True
             await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
     async def _resync_periodically(self) -> None:
         while True:
-            await asyncio.sleep(limits.RESYNC_INTERVAL_S)
+            await asyncio.sleep(RESYNC_INTERVAL_S)
             with suppress(EngineError):  # `_watch_events` logs the failure and resynchronizes
                 await self._resync()
 

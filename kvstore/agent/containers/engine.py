@@ -14,13 +14,19 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 
 from kvstore.agent.config import ConfigError
-from kvstore.agent.containers import limits
 from kvstore.agent.containers.container import (
     PREFIX,
     Container,
     read_container,
     signal_number,
 )
+
+REQUEST_TIMEOUT_S: Final = 10.0
+"""Timeout for engine requests. It does not apply to the event stream."""
+CONNECTIONS_MAX: Final = 8
+"""Maximum number of connections to the engine, including the event stream."""
+EVENT_BYTES_MAX: Final = 1024**2
+"""Maximum size of an event, which includes all labels of its container."""
 
 _FILTERS: Final = json.dumps({"type": ["container", "network"]})
 _NOT_FOUND: Final = 404
@@ -62,9 +68,9 @@ class Engine:
         self.path = path
         self._session = aiohttp.ClientSession(
             "http://docker",  # placeholder; HTTP requires a host name
-            connector=aiohttp.UnixConnector(path, limit=limits.CONNECTIONS_MAX),
-            timeout=aiohttp.ClientTimeout(total=limits.REQUEST_TIMEOUT_S),
-            read_bufsize=limits.EVENT_BYTES_MAX,
+            connector=aiohttp.UnixConnector(path, limit=CONNECTIONS_MAX),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
+            read_bufsize=EVENT_BYTES_MAX,
         )
 
     async def close(self) -> None:
@@ -92,7 +98,7 @@ class Engine:
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
         """Yields a stream of new events that lasts until the engine disconnects. Raises
         EngineError."""
-        no_timeout = aiohttp.ClientTimeout(total=None, sock_connect=limits.REQUEST_TIMEOUT_S)
+        no_timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_TIMEOUT_S)
         with _engine_errors():
             response = await self._get("/events", params={"filters": _FILTERS}, timeout=no_timeout)
         try:
@@ -133,7 +139,7 @@ def _engine_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise EngineError(f"timed out after {limits.REQUEST_TIMEOUT_S:g} s") from None
+        raise EngineError(f"timed out after {REQUEST_TIMEOUT_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
         raise EngineError(_describe(error.os_error)) from None
     except (aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError, ConnectionError):

@@ -13,9 +13,9 @@ import logging
 import math
 import signal
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from kvstore.agent.config import ServiceConfig
-from kvstore.agent.containers import limits
 from kvstore.agent.containers.container import Container
 from kvstore.agent.containers.engine import Engine, EngineError, EngineResponseError
 from kvstore.agent.containers.labels import Host, services_of
@@ -27,6 +27,13 @@ from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.values import CheckResult, Health, Selection, Status
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.thresholds import CheckStatus, worst
+
+SURVIVED_S: Final = 300.0
+"""Time after the stop signal at which a container that still runs gets traffic again.
+
+By then it has ignored the signal or interpreted it differently. This must be generous, because
+`docker stop --time` can extend the timeout without the agent's knowledge.
+"""
 
 _LOG = logging.getLogger(__name__)
 _OWN_CHECK = "container"
@@ -71,7 +78,7 @@ class ContainerReconciler:
         for service in self._services.values():
             service.registration.drain(f"container received its stop signal {name}")
         self._cancel_survival_timer()
-        left_s = max(limits.SURVIVED_S, self._container.stop_timeout_s)
+        left_s = max(SURVIVED_S, self._container.stop_timeout_s)
         if left_s < math.inf:
             loop = asyncio.get_running_loop()
             self._survival = loop.call_later(left_s, self._survived, self._container, name)

@@ -18,8 +18,8 @@ from kvstore.agent.exits import AgentExit
 from kvstore.agent.importer.importer import Importer
 from kvstore.agent.importer.plan import ImportPlan, display_name, is_copy
 from kvstore.agent.importer.source import SourceError, SourceSnapshot
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api
+from kvstore.agent.kubernetes.exec_plugin import RETRY_S
 from kvstore.agent.kubernetes.from_kubernetes import KubernetesSource, ServiceSelector
 from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.problems import ProblemLog
@@ -29,6 +29,9 @@ from kvstore.client.errors import KvError
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.names import SERVICES_PREFIX, ServiceName, service_prefix
+
+RESYNC_S: Final = 60.0
+"""Interval at which everything is reconciled, even without an event."""
 
 _LOG = logging.getLogger(__name__)
 _PODS: Final = "/api/v1/pods"
@@ -81,7 +84,7 @@ class KubernetesAgent:
                 await self._sync_with_lock()
             except* KvError as failed:
                 self._problems.report("registry", [f"registry request failed: {_first(failed)}"])
-            await asyncio.sleep(limits.RETRY_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _sync_with_lock(self) -> None:
         """Acquires the lock and synchronizes until it is lost. Raises KvError or an exception group
@@ -138,7 +141,7 @@ class KubernetesAgent:
             if settings.register:
                 tasks.create_task(self._register(services, slices, import_needed))
             while True:
-                await asyncio.sleep(limits.RESYNC_S)
+                await asyncio.sleep(RESYNC_S)
                 problem = registry.problem
                 self._problems.report(
                     "registry", [f"cannot watch the registry: {problem}"] if problem else []

@@ -17,9 +17,20 @@ from urllib.parse import urlencode
 import aiohttp
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.access import ApiAccess
-from kvstore.agent.kubernetes.exec_plugin import Credential
+from kvstore.agent.kubernetes.exec_plugin import TEXT_CHARS, Credential
+
+PAGE: Final = 500
+"""Page size for lists."""
+REQUEST_TIMEOUT_S: Final = 30.0
+"""Timeout for API requests."""
+WATCH_S: Final = 300
+"""Lifetime of a watch. Restarting it is the only way to detect a dead connection."""
+REQUESTS_PER_S: Final = 50
+"""Sustained request rate, which is also the kubelet's default."""
+REQUEST_BURST: Final = 100
+RETRY_AFTER_MAX_S: Final = 300.0
+"""Longest `Retry-After` that is honored."""
 
 Object = dict[str, Any]
 _UNAUTHORIZED: Final = 401
@@ -83,7 +94,7 @@ class Api:
         continue_token = ""
         while True:
             query = urlencode(
-                {"limit": limits.PAGE, **({"continue": continue_token} if continue_token else {})}
+                {"limit": PAGE, **({"continue": continue_token} if continue_token else {})}
             )
             accept = _ONLY_METADATA.format("List") if only_metadata else _FULL_OBJECT
             page = await self.request("GET", f"{path}?{query}", accept=accept)
@@ -114,13 +125,13 @@ class Api:
             "watch": 1,
             "resourceVersion": version,
             "allowWatchBookmarks": "true",
-            "timeoutSeconds": limits.WATCH_S,
+            "timeoutSeconds": WATCH_S,
         }
         accept = _ONLY_METADATA.format("") if only_metadata else _FULL_OBJECT
         timeout = aiohttp.ClientTimeout(
             total=None,
-            sock_connect=limits.REQUEST_TIMEOUT_S,
-            sock_read=limits.WATCH_S + limits.REQUEST_TIMEOUT_S,
+            sock_connect=REQUEST_TIMEOUT_S,
+            sock_read=WATCH_S + REQUEST_TIMEOUT_S,
         )
         async with self._open("GET", f"{path}?{urlencode(query)}", accept, timeout) as response:
             partial = b""
@@ -150,7 +161,7 @@ class Api:
         self, method: str, path: str, payload: Object | None = None, *, accept: str = _FULL_OBJECT
     ) -> Object:
         """Sends a request and returns the response. Raises `ApiStatusError` or `SourceError`."""
-        timeout = aiohttp.ClientTimeout(total=limits.REQUEST_TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
         async with self._open(method, path, accept, timeout, payload) as response:
             body = await response.read()
         try:
@@ -211,23 +222,23 @@ class Api:
 
     async def _throttle(self) -> None:
         """Waits until both the server's `Retry-After` and the rate limit allow a request."""
-        burst_s = limits.REQUEST_BURST / limits.REQUESTS_PER_S
+        burst_s = REQUEST_BURST / REQUESTS_PER_S
         while True:
             now = time.monotonic()
             delay_s = max(self._paused_until, self._next_request_at - burst_s) - now
             if delay_s <= 0:
                 break
             await asyncio.sleep(delay_s)
-        self._next_request_at = max(self._next_request_at, now) + 1 / limits.REQUESTS_PER_S
+        self._next_request_at = max(self._next_request_at, now) + 1 / REQUESTS_PER_S
 
     def _pause(self, retry_after: str) -> None:
         """Applies a `Retry-After` value, which the API server gives in seconds."""
         if retry_after.isdecimal():
-            until = time.monotonic() + min(float(retry_after), limits.RETRY_AFTER_MAX_S)
+            until = time.monotonic() + min(float(retry_after), RETRY_AFTER_MAX_S)
             self._paused_until = max(self._paused_until, until)
 
     def _connection_error(self, error: Exception) -> SourceError:
-        reason = str(error) or f"timed out after {limits.REQUEST_TIMEOUT_S:g} s"
+        reason = str(error) or f"timed out after {REQUEST_TIMEOUT_S:g} s"
         reason = _URL_CREDENTIALS.sub("", reason)  # aiohttp quotes the proxy's URL
         return SourceError(f"the API server {self.server} cannot be reached: {reason}")
 
@@ -235,7 +246,7 @@ class Api:
         try:
             message = json.loads(body)["message"]
         except (ValueError, TypeError, KeyError, RecursionError):
-            message = body[: limits.TEXT_CHARS].decode(errors="replace")
+            message = body[:TEXT_CHARS].decode(errors="replace")
         if status == _GONE:
             return GoneError(f"{self.server}: resource version expired")
         # A terminating namespace also causes a 403, which no permission resolves.

@@ -21,9 +21,17 @@ from subprocess import DEVNULL, PIPE
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.kubeconfig import Section
 from kvstore.base.strict_yaml import SourceNode
+
+PLUGIN_TIMEOUT_S: Final = 60.0
+"""Timeout for a credential plugin."""
+PLUGIN_OUTPUT_BYTES: Final = 1024**2
+"""Maximum size of a credential plugin's standard output."""
+RETRY_S: Final = 1.0
+"""Retry delay after a registry error or a failed credential plugin."""
+TEXT_CHARS: Final = 200
+"""Maximum length of a response body quoted in an error."""
 
 _VERSIONS: Final = ("client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1")
 _EXTENSION: Final = "client.authentication.k8s.io/exec"
@@ -114,7 +122,7 @@ class ExecPlugin:
                     await self._refresh()
                 except ValueError as error:
                     self._result = f"credential plugin {self._command} failed: {error}"
-                    self._expires_at = time.monotonic() + limits.RETRY_S
+                    self._expires_at = time.monotonic() + RETRY_S
             if isinstance(self._result, str):
                 raise SourceError(self._result)
             return self._result
@@ -149,11 +157,11 @@ class ExecPlugin:
             hint = self._install_hint or "install it, or correct the command in the kubeconfig"
             raise ValueError(f"{error.strerror}; {hint}") from None
         try:
-            await asyncio.wait([process.finished], timeout=limits.PLUGIN_TIMEOUT_S)
-            if len(process.output) > limits.PLUGIN_OUTPUT_BYTES:
-                raise ValueError(f"its output is larger than {limits.PLUGIN_OUTPUT_BYTES} bytes")
+            await asyncio.wait([process.finished], timeout=PLUGIN_TIMEOUT_S)
+            if len(process.output) > PLUGIN_OUTPUT_BYTES:
+                raise ValueError(f"its output is larger than {PLUGIN_OUTPUT_BYTES} bytes")
             if not process.finished.done():
-                raise ValueError(f"timed out after {limits.PLUGIN_TIMEOUT_S:g} s")
+                raise ValueError(f"timed out after {PLUGIN_TIMEOUT_S:g} s")
         except BaseException:
             # The plugin itself may have exited and left a child that holds the pipes.
             with suppress(ProcessLookupError):
@@ -163,7 +171,7 @@ class ExecPlugin:
         finally:
             transport.close()
         if code := transport.get_returncode():
-            message = process.errors.decode(errors="replace").strip()[-limits.TEXT_CHARS :]
+            message = process.errors.decode(errors="replace").strip()[-TEXT_CHARS:]
             raise ValueError(f"exit code {code}: {message!r}")
         return bytes(process.output)
 
@@ -183,7 +191,7 @@ class _PluginProcess(asyncio.SubprocessProtocol):
             self.errors = (self.errors + data)[-_ERROR_BYTES_MAX:]
         elif not self.finished.done():
             self.output += data
-            if len(self.output) > limits.PLUGIN_OUTPUT_BYTES:
+            if len(self.output) > PLUGIN_OUTPUT_BYTES:
                 self.finished.set_result(None)
 
     def process_exited(self) -> None:

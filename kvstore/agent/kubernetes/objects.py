@@ -8,13 +8,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api, GoneError
 from kvstore.agent.kubernetes.problems import ProblemLog
 from kvstore.agent.kubernetes.work_queue import backoff_s
+
+SHORT_WATCH_S: Final = 1.0
+"""Minimum interval between watches. One that ends sooner without an event has failed."""
+STABLE_WATCH_S: Final = 10.0
+"""Time without a failure after which a cache's backoff is reset."""
 
 Object = dict[str, Any]
 
@@ -107,7 +111,7 @@ class ObjectCache:
                 )
                 self._changed()
             # A successful list does not reset the backoff, because every watch may be failing.
-            was_stable = listed_at is not None and clock() - listed_at >= limits.STABLE_WATCH_S
+            was_stable = listed_at is not None and clock() - listed_at >= STABLE_WATCH_S
             failures = 1 if was_stable else failures + 1
             await asyncio.sleep(backoff_s(failures))
 
@@ -141,7 +145,7 @@ class ObjectCache:
                     if kind != "BOOKMARK":
                         self._store(name_of(obj), None if kind == "DELETED" else obj)
                         self._changed()
-            remaining_s = started_at + limits.SHORT_WATCH_S - clock()
+            remaining_s = started_at + SHORT_WATCH_S - clock()
             if remaining_s > 0 and version == first_version:
                 return
             await asyncio.sleep(max(remaining_s, 0))

@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api, ApiStatusError
 from kvstore.agent.kubernetes.from_kubernetes import SERVICE_NAME
 from kvstore.agent.kubernetes.objects import Name, Object, ObjectCache, name_of, wait_current
@@ -27,6 +26,9 @@ from kvstore.client.recipes.tree import TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, decode
 from kvstore.model.names import ValidationError, split_key
+
+MAX_CONCURRENCY: Final = 8
+"""Maximum number of services reconciled concurrently."""
 
 _LOG = logging.getLogger(__name__)
 SERVICES: Final = "/api/v1/services"
@@ -139,7 +141,7 @@ class Publisher:
         """Reconciles until canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for _ in range(limits.MAX_CONCURRENCY):
+                for _ in range(MAX_CONCURRENCY):
                     tasks.create_task(self._work())
                 while True:
                     await self.dirty.wait()

@@ -15,12 +15,14 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import count
 from typing import Final, NamedTuple
 
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.from_kubernetes import MANAGED_BY, MANAGER, SERVICE_NAME
 from kvstore.agent.kubernetes.objects import Name, Object
 from kvstore.agent.kubernetes.ownership import OWNER_LABEL, is_managed, with_fields
 from kvstore.model.instances import Instance, Status
 from kvstore.model.routability import standby_rule
+
+ENDPOINTS: Final = 1_000
+"""The API server's limit on endpoints per EndpointSlice."""
 
 __all__ = ("DesiredObjects", "is_managed", "desired_objects", "skipped_instances", "with_fields")
 
@@ -197,8 +199,8 @@ def _chunks(
     groups: Mapping[tuple[str, _Ports], list[Object]],
 ) -> Iterator[tuple[tuple[str, _Ports], list[Object]]]:
     for key in sorted(groups):
-        for start in range(0, len(groups[key]), limits.ENDPOINTS):
-            yield key, groups[key][start : start + limits.ENDPOINTS]
+        for start in range(0, len(groups[key]), ENDPOINTS):
+            yield key, groups[key][start : start + ENDPOINTS]
 
 
 def _port(name: str, number: int) -> Object:

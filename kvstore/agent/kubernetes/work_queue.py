@@ -9,16 +9,19 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Hashable
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-from kvstore.agent.kubernetes import limits
+BACKOFF_MIN_S: Final = 0.5
+BACKOFF_MAX_S: Final = 30.0
+"""Maximum delay of the exponential backoff."""
+
 
 K = TypeVar("K", bound=Hashable)
 
 
 def backoff_s(failures: int) -> float:
     """Returns the delay, with jitter, after a number of consecutive failures (at least 1)."""
-    delay_s = min(limits.BACKOFF_MIN_S * 2.0 ** min(failures - 1, 16), limits.BACKOFF_MAX_S)
+    delay_s = min(BACKOFF_MIN_S * 2.0 ** min(failures - 1, 16), BACKOFF_MAX_S)
     return delay_s * random.uniform(0.75, 1.0)
 
 

@@ -10,10 +10,14 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.settings import ServiceArgument
 from kvstore.client.registry.values import Instance, to_json
 from kvstore.model.checks.addresses import is_host
+
+VARIABLE_BYTES_MAX: Final = 128 * 1024 - 1
+"""Linux's limit on the size of one `NAME=value` string."""
+VARIABLES_BYTES_MAX: Final = 512 * 1024
+"""Linux allows about 2 MiB in total, including the inherited environment and the arguments."""
 
 InstanceData = Mapping[str, Any]
 """The data for one instance."""
@@ -55,12 +59,12 @@ def variables(
     """
     environment = {"KVSTORE_CHANGED": " ".join(each.text for each in changed)}
     too_long = []
-    budget = limits.VARIABLES_BYTES_MAX
+    budget = VARIABLES_BYTES_MAX
     for service, instances in services.items():
         name = f"{service.variable_prefix}_ADDRESSES"
         text = " ".join(each["target"] for each in instances)
         size = len(name) + len(text) + 1
-        if size <= min(budget, limits.VARIABLE_BYTES_MAX):
+        if size <= min(budget, VARIABLE_BYTES_MAX):
             environment[name] = text
             budget -= size
         else:

@@ -11,11 +11,11 @@ import logging
 import signal
 import tempfile
 from collections.abc import Sequence
+from typing import Final
 
 from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
 from kvstore.agent.limits import DEFAULT_STOP_TIMEOUT_S
-from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import Settings
@@ -24,6 +24,10 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.errors import DeadlineError
 from kvstore.client.registry.resolving import subscriber_name
+
+RETRY_MIN_S: Final = 1.0
+RETRY_MAX_S: Final = 60.0
+"""Maximum delay of the exponential backoff for retrying a failed command."""
 
 _LOG = logging.getLogger(__name__)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -108,14 +112,14 @@ class OnChangeRunner:
         code = await self._act()
         if self._settings.once:
             return code
-        retry_s = limits.RETRY_MIN_S
+        retry_s = RETRY_MIN_S
         while True:
             if code:
                 _LOG.warning("retrying in %g s, or after the next change", retry_s)
                 has_change = await self._wait_change(retry_s)
-                retry_s = min(2 * retry_s, limits.RETRY_MAX_S)
+                retry_s = min(2 * retry_s, RETRY_MAX_S)
             else:
-                retry_s = limits.RETRY_MIN_S
+                retry_s = RETRY_MIN_S
                 has_change = await self._wait_change()
             if has_change:
                 await self._debounce()

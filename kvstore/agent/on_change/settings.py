@@ -5,11 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.agent.config import ConfigError, check_label
-from kvstore.agent.on_change import limits
 from kvstore.client.registry.values import HEALTHY, Selection, ServiceName
+
+DEBOUNCE_S: Final = 1.0
+WAIT_MAX_S: Final = 5.0
+"""Maximum debounce delay for a service that keeps changing."""
+SERVICES_MAX: Final = 100
+"""Maximum number of services. Each needs its own watch."""
+TEMPLATES_MAX: Final = 100
 
 
 class ServiceArgument(NamedTuple):
@@ -33,8 +39,8 @@ class Settings(NamedTuple):
     templates: tuple[tuple[Path, Path | None], ...] = ()
     """Pairs of template and output file. None means standard output."""
     selection: Selection = HEALTHY
-    debounce_s: float = limits.DEBOUNCE_S
-    max_wait_s: float = limits.WAIT_MAX_S
+    debounce_s: float = DEBOUNCE_S
+    max_wait_s: float = WAIT_MAX_S
     once: bool = False
 
 
@@ -46,6 +52,6 @@ def parse_services(arguments: Iterable[str], namespace: str) -> tuple[ServiceArg
         name, _, of = text.partition(".")
         service = ServiceName(check_label(of or namespace), check_label(name))
         services.setdefault(service, ServiceArgument(text, service))
-    if len(services) > limits.SERVICES_MAX:
-        raise ConfigError(f"too many services: {len(services)} (maximum {limits.SERVICES_MAX})")
+    if len(services) > SERVICES_MAX:
+        raise ConfigError(f"too many services: {len(services)} (maximum {SERVICES_MAX})")
     return tuple(services.values())

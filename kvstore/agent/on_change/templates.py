@@ -20,9 +20,10 @@ from typing import Any, Final
 from jinja2 import FileSystemLoader, StrictUndefined, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.instance_data import InstanceData
 from kvstore.agent.on_change.settings import ServiceArgument
+
+TEMPLATE_BYTES_MAX: Final = 1024**2
 
 _NEW_FILE: Final = 0o644
 _CANNOT_REPLACE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
@@ -42,9 +43,9 @@ class TemplateFile:
 
     def __init__(self, source: Path, out: Path | None) -> None:
         """If `out` is None, the output goes to stdout. Raises BadTemplateError or OSError."""
-        if (size := source.stat().st_size) > limits.TEMPLATE_BYTES_MAX:
+        if (size := source.stat().st_size) > TEMPLATE_BYTES_MAX:
             raise BadTemplateError(
-                f"{source} is too large: {size} bytes (maximum {limits.TEMPLATE_BYTES_MAX})"
+                f"{source} is too large: {size} bytes (maximum {TEMPLATE_BYTES_MAX})"
             )
         if out is not None and out.exists() and not out.is_file():
             raise BadTemplateError(f"{out} is not a regular file")

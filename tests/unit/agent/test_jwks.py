@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.mesh.agent.jwks import discovery, limits
-from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
+from kvstore.extensions.mesh.agent.jwks import discovery
+from kvstore.extensions.mesh.agent.jwks.cache import REQUEST_HEAD_BYTES_MAX, JwksCache
 from kvstore.extensions.mesh.agent.jwks.discovery import (
     AddressScope,
     ForbiddenAddressError,
@@ -200,7 +200,7 @@ async def test_keys_are_refreshed(
 ) -> None:
     caplog.set_level(logging.INFO)
     for name in ("REFRESH_S", "RETRY_MIN_S", "RETRY_MAX_S"):
-        monkeypatch.setattr(limits, name, 0.02)
+        monkeypatch.setattr(f"kvstore.extensions.mesh.agent.jwks.cache.{name}", 0.02)
     issuer, other = Issuer(), f"http://127.0.0.1:{free_ports(1)[0]}"
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
@@ -219,7 +219,7 @@ async def test_keys_are_refreshed(
             await asyncio.sleep(0.01)
         await harness.until(issuer.name, "two")
         assert harness.problems[issuer.name] == ""
-        monkeypatch.setattr(limits, "STALE_KEYS_S", 0.0)
+        monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.STALE_KEYS_S", 0.0)
         await harness.until(issuer.name, "no-key")  # an error would leave Envoy's cache in use
         assert harness.problems[issuer.name] == f"{PAGE} returned HTTP 500"
         issuer.overrides[PAGE] = (
@@ -231,10 +231,10 @@ async def test_keys_are_refreshed(
         del issuer.overrides[PAGE]
         await harness.until(issuer.name, "two")
         # Refreshing stops when Envoy no longer requests the keys.
-        monkeypatch.setattr(limits, "IDLE_EVICTION_S", 0.0)
+        monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.IDLE_EVICTION_S", 0.0)
         while harness.problems:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        monkeypatch.setattr(limits, "ISSUERS_MAX", 0)
+        monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.ISSUERS_MAX", 0)
         assert await harness.ask(issuer.name) == (503, "too many issuers (maximum 0)")
     finally:
         server.cancel()
@@ -312,7 +312,7 @@ async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) ->
     while not harness.socket.exists():  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     path = KeyRequest(issuer.name, 1000).url.removeprefix("http://issuers")
-    padding = "x" * 2 * limits.REQUEST_HEAD_BYTES_MAX
+    padding = "x" * 2 * REQUEST_HEAD_BYTES_MAX
     try:
         for request in (
             "",

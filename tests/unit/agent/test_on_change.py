@@ -16,8 +16,8 @@ import pytest
 
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import StartError
-from kvstore.agent.on_change import limits, service_watch, templates
 from kvstore.agent.on_change import runner as runner_module
+from kvstore.agent.on_change import service_watch, templates
 from kvstore.agent.on_change.instance_data import as_json, instance_data, variables
 from kvstore.agent.on_change.runner import OnChangeRunner
 from kvstore.agent.on_change.settings import Settings, parse_services
@@ -75,7 +75,7 @@ def test_variables_that_are_too_long_are_named(monkeypatch: pytest.MonkeyPatch) 
         "CART_SHOP_ADDRESSES": "",
     }
     assert not too_long
-    monkeypatch.setattr(limits, "VARIABLE_BYTES_MAX", 30)
+    monkeypatch.setattr("kvstore.agent.on_change.instance_data.VARIABLE_BYTES_MAX", 30)
     found, too_long = variables(services, [])
     assert "PAYMENT_ADDRESSES" not in found
     assert too_long == ["PAYMENT_ADDRESSES"]

@@ -10,8 +10,13 @@ import click
 
 from kvstore.agent.commands.common import LOG_LEVEL, logging_to_stderr
 from kvstore.agent.config import ConfigError
-from kvstore.agent.on_change import limits
-from kvstore.agent.on_change.settings import Settings, parse_services
+from kvstore.agent.on_change.settings import (
+    DEBOUNCE_S,
+    TEMPLATES_MAX,
+    WAIT_MAX_S,
+    Settings,
+    parse_services,
+)
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
@@ -60,7 +65,7 @@ class _TakesCommand(ServiceCommand):
 @click.option(
     "--debounce",
     type=DURATION,
-    default=f"{limits.DEBOUNCE_S:g}s",
+    default=f"{DEBOUNCE_S:g}s",
     show_default=True,
     cls=RenamedOption,
     old_name="--quiet",
@@ -69,7 +74,7 @@ class _TakesCommand(ServiceCommand):
 @click.option(
     "--max-wait",
     type=DURATION,
-    default=f"{limits.WAIT_MAX_S:g}s",
+    default=f"{WAIT_MAX_S:g}s",
     show_default=True,
     help="Maximum time that --debounce may delay a change.",
 )
@@ -109,8 +114,8 @@ def on_change(
         )
     if len({each.resolve() for each in outs}) < len(outs):
         raise bad_args("each --out must be a different file")
-    if len(templates) > limits.TEMPLATES_MAX:
-        raise bad_args(f"too many templates: {len(templates)} (maximum {limits.TEMPLATES_MAX})")
+    if len(templates) > TEMPLATES_MAX:
+        raise bad_args(f"too many templates: {len(templates)} (maximum {TEMPLATES_MAX})")
     if max_wait < debounce:
         raise bad_args("--max-wait must not be shorter than --debounce")
     try:

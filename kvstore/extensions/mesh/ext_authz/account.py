@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import ceil
+from typing import Final
 
-from kvstore.extensions.mesh.ext_authz.limits import AHEAD_MAX, AHEAD_SHARE
 from kvstore.extensions.mesh.ext_authz.response import (
     UNLIMITED,
     ahead_metadata,
@@ -21,6 +21,12 @@ from kvstore.extensions.mesh.quotas.ledger import Grant
 from kvstore.extensions.mesh.quotas.local_allowance import LocalAllowance
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.call import Call
+
+AHEAD_MAX: Final = 100
+"""Maximum requests per API key that a gateway thread may admit without waiting for a check."""
+AHEAD_SHARE: Final = 8
+"""A gateway thread may admit only one in this many of the local allowance, because other threads do
+the same."""
 
 
 class Account:

@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.extensions.mesh.ext_authz.account import Account
-from kvstore.extensions.mesh.ext_authz.limits import FAIL_FAST_S, WAITING_MAX
 from kvstore.extensions.mesh.ext_authz.response import KEY_HEADER, denied
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Grant
@@ -27,6 +26,12 @@ from kvstore.pb.authorization_pb2 import CheckRequest
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
+
+FAIL_FAST_S: Final = 0.2
+"""After the leader could not be reached, requests that need a grant fail immediately for this
+long."""
+WAITING_MAX: Final = 20_000
+"""Maximum requests waiting for a grant on one member."""
 
 
 _MALFORMED: Final = EtcdError(

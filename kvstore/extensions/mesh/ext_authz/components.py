@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
-from kvstore.extensions.mesh.ext_authz.limits import LOAD_BATCH_SIZE
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
@@ -18,6 +17,9 @@ from kvstore.model.names import GATEWAY_PREFIX
 if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
+
+LOAD_BATCH_SIZE: Final = 200
+"""Plans and clients loaded per event loop iteration."""
 
 
 class QuotaComponents:

@@ -14,22 +14,29 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvstore.errors import NO_LEADER, NOT_PRIMARY_LESSOR, TIMEOUT, Code, EtcdError, detach
-from kvstore.extensions.mesh.ext_authz.limits import (
-    ELECTION_S,
-    GRANT_BATCH_SIZE,
-    GRANT_TIMEOUT_S,
-    GRANT_WAIT_S,
-    LATE_GRANT_S,
-    LEADERLESS_S,
-    RETRY_DELAY_S,
-    SWEEP_S,
-)
 from kvstore.extensions.mesh.quotas.ledger import Grant
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.account import Account
     from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
     from kvstore.store.node.node import Node
+
+GRANT_WAIT_S: Final = 0.4
+"""Maximum time that a request waits for a grant."""
+LEADERLESS_S: Final = 0.1
+"""Maximum wait for a grant while no leader is known."""
+ELECTION_S: Final = 2.5
+"""Maximum wait after the leader was lost, which is normally enough for an election."""
+GRANT_TIMEOUT_S: Final = 0.3
+"""Time after which a grant request is repeated if the leader has changed."""
+LATE_GRANT_S: Final = 5.0
+"""A grant received after the timeout but within this time is returned to the leader."""
+RETRY_DELAY_S: Final = 0.01
+"""Delay between attempts to reach the leader."""
+GRANT_BATCH_SIZE: Final = 1_000
+"""Maximum clients per grant request."""
+SWEEP_S: Final = 0.25
+"""Allowance that is unused for this long is returned to the leader."""
 
 
 _LOG = logging.getLogger(__name__)

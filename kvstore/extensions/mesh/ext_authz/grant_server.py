@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
-from kvstore.extensions.mesh.ext_authz.limits import WRITE_BATCH_SIZE
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
@@ -25,6 +24,9 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.quotas.index import PlanIndex
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
+
+WRITE_BATCH_SIZE: Final = 1_000
+"""Maximum client quotas per log entry."""
 
 
 _LOG = logging.getLogger(__name__)

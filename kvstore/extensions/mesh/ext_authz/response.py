@@ -9,7 +9,7 @@ import json
 from functools import lru_cache
 from typing import Final
 
-from kvstore.extensions.mesh.ext_authz.limits import AHEAD_MAX
+from kvstore.extensions.mesh.ext_authz.account import AHEAD_MAX
 from kvstore.extensions.mesh.quotas.records import UNITS, Plan
 from kvstore.pb import authorization_pb2 as pb
 

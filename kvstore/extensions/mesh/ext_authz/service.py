@@ -16,7 +16,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
-from kvstore.extensions.mesh.ext_authz.limits import CLOSE_S
 from kvstore.extensions.mesh.services.gateway import GatewayService
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
@@ -26,6 +25,9 @@ from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
+
+CLOSE_S: Final = 1.0
+"""Time allowed during shutdown to return allowance and persist usage."""
 
 
 _LOG = logging.getLogger(__name__)

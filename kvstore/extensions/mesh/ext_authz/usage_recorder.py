@@ -6,10 +6,9 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import EtcdError, detach
-from kvstore.extensions.mesh.ext_authz.limits import USAGE_ATTEMPTS, USAGE_S, USAGE_SLICE
 from kvstore.extensions.mesh.quotas.limits import USAGE_DAYS
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS
@@ -30,6 +29,14 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.account import Account
     from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
     from kvstore.store.node.node import Node
+
+USAGE_S: Final = 60.0
+"""Interval for persisting usage counters. A member that is killed loses at most this much usage
+data."""
+USAGE_ATTEMPTS: Final = 5
+"""Maximum attempts to persist usage, which other members may be updating concurrently."""
+USAGE_SLICE: Final = 500
+"""Maximum client usage records per log entry."""
 
 
 _LOG = logging.getLogger(__name__)

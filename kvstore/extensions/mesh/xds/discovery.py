@@ -23,13 +23,6 @@ from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.xds.authorization import ClientAccess
 from kvstore.extensions.mesh.xds.cache import CacheSubscriber, ResourceCache
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
-from kvstore.extensions.mesh.xds.limits import (
-    BURST_CONNECTIONS,
-    BURST_GAP_S,
-    BURST_WORK_S,
-    NOTIFY_BATCH_SIZE,
-    WORK_S,
-)
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.frontends.grpc.call import StreamWriter
@@ -38,6 +31,16 @@ from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.subscribers import AckTracker
 from kvstore.store.node.users import Principal as User
 from kvstore.store.node.users import Users
+
+NOTIFY_BATCH_SIZE: Final = 50
+"""Clients notified per event loop iteration. Each send takes 0.1 ms."""
+WORK_S: Final = 0.003
+"""Time slice for building resources."""
+BURST_WORK_S: Final = 0.0003
+"""Time slice for low-priority resources during a burst of connections."""
+BURST_CONNECTIONS: Final = 20
+BURST_GAP_S: Final = 0.05
+"""This many connections, each within `BURST_GAP_S` of the last, constitute a burst."""
 
 
 class XdsServer:

@@ -30,9 +30,13 @@ from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, clie
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.xds.cache import CacheEntry
 from kvstore.extensions.mesh.xds.delta import DeltaRequest
-from kvstore.extensions.mesh.xds.limits import CACHED_REQUEST_BYTES_MAX, REQUEST_CACHE_SIZE
 from kvstore.extensions.mesh.xds.sotw import SotwRequest
 from kvstore.model.names import ValidationError
+
+CACHED_REQUEST_BYTES_MAX: Final = 256
+"""Requests up to this size are cached, so that identical ones are parsed only once."""
+REQUEST_CACHE_SIZE: Final = 4_096
+"""Capacity of the request cache."""
 
 __all__ = ("SECRET", "ClientInfo", "ParsedRequest", "read_request", "response", "secrets")
 

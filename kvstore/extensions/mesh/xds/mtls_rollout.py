@@ -15,11 +15,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from kvstore.extensions.mesh.access import PeerAuthentication
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.xds.limits import STAGE_ACK_S, STAGE_POLL_S, STAGE_S
+
+STAGE_ACK_S: Final = 2.0
+"""Maximum wait for this member's clients to acknowledge a stage of a mutual TLS rollout."""
+STAGE_POLL_S: Final = 0.05
+STAGE_S: Final = 0.5
+"""The further duration of a stage, for the clients of other members and for requests in flight."""
 
 
 class MtlsRollout:

@@ -25,7 +25,17 @@ from typing import Final, NamedTuple, TypeAlias
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.xds.ack_state import ABSENT, AckState
 from kvstore.extensions.mesh.xds.dependencies import Dependencies, Lookup, VisibleResource
-from kvstore.extensions.mesh.xds.limits import MANY_RESOURCES, RESPONSE_BYTES_MAX
+
+MANY_RESOURCES: Final = 100
+"""Threshold for two optimizations: a route table with this many clusters has them cached, and a
+client with at most this many resources is searched linearly."""
+RESPONSE_BYTES_MAX: Final = 3 * 1024 * 1024
+"""Maximum size of the resources in one response, to stay below the 4 MiB message limit of gRPC
+clients.
+
+Further resources go in the next response. Initial responses, and state-of-the-world cluster and
+listener responses, are never split.
+"""
 
 WILDCARD: Final = "*"
 """The resource name that subscribes to everything intended for the client."""

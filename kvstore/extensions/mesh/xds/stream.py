@@ -18,7 +18,6 @@ from kvstore.extensions.mesh.xds.authorization import ClientAccess
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
 from kvstore.extensions.mesh.xds.dependencies import VisibleResource
-from kvstore.extensions.mesh.xds.limits import MANY_RESOURCES, NAMES_MAX
 from kvstore.extensions.mesh.xds.messages import (
     SECRET,
     ClientInfo,
@@ -27,10 +26,13 @@ from kvstore.extensions.mesh.xds.messages import (
     response,
     secrets,
 )
-from kvstore.extensions.mesh.xds.session import Push
+from kvstore.extensions.mesh.xds.session import MANY_RESOURCES, Push
 from kvstore.extensions.mesh.xds.sotw import SotwSession
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.model.names import ServiceName
+
+NAMES_MAX: Final = 20_000
+"""Maximum resources of one type that a client may subscribe to by name."""
 
 _LOG = logging.getLogger(__name__)
 

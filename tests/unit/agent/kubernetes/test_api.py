@@ -16,7 +16,6 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.access import ApiAccess, from_file
 from kvstore.agent.kubernetes.api import Api
 from tests.support.certificates import CertificateAuthority
@@ -115,7 +114,7 @@ async def test_plugin_failure_is_reported(
     if script:
         write_plugin(tmp_path, script)
     if "sleep" in script:
-        monkeypatch.setattr(limits, "PLUGIN_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("kvstore.agent.kubernetes.exec_plugin.PLUGIN_TIMEOUT_S", 0.05)
     async with serving(tmp_path, PLUGIN, lambda _: web.json_response({})) as api:
         with pytest.raises(SourceError, match=message):
             await api.request("GET", "/")

@@ -13,12 +13,11 @@ import pytest
 from aiohttp import web
 
 from kvstore.agent.importer.source import SourceError
-from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.api import Api
 from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
-from kvstore.agent.kubernetes.work_queue import WorkQueue, backoff_s
+from kvstore.agent.kubernetes.work_queue import BACKOFF_MAX_S, BACKOFF_MIN_S, WorkQueue, backoff_s
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, encode
@@ -54,7 +53,7 @@ class Kubernetes(FakeKubernetes):
 
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "BACKOFF_MIN_S", 0.01)
+    monkeypatch.setattr("kvstore.agent.kubernetes.work_queue.BACKOFF_MIN_S", 0.01)
 
 
 async def no_keys(_: Name) -> list[KeyValue]:
@@ -163,7 +162,7 @@ async def test_no_call_fails_while_instances_restart_on_other_ports(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Calls the Service before each request to the API server, and so after each write."""
-    monkeypatch.setattr(limits, "REQUEST_BURST", 10_000)
+    monkeypatch.setattr("kvstore.agent.kubernetes.api.REQUEST_BURST", 10_000)
     chance, calls = random.Random(seed), Counter[str]()
     numbers = iter(chance.sample(range(20_000, 30_000), 100))
     live = {"a": ("10.0.0.1", 80), "b": ("10.0.0.1", 9002), "c": ("10.0.0.3", 9002)}
@@ -278,7 +277,7 @@ async def test_watches_that_end_early_back_off() -> None:
         fake.intercept = end_watches
         await fake.compact()
         await until(lambda: len(times) >= 5)
-    assert times[4] - times[3] >= 8 * limits.BACKOFF_MIN_S
+    assert times[4] - times[3] >= 8 * BACKOFF_MIN_S
 
 
 @on_loop
@@ -292,4 +291,4 @@ async def test_queue_gives_a_key_to_one_worker_at_a_time() -> None:
     assert [await queue.get(), await queue.get()] == ["b", "c"]
     queue.done("a")
     assert await queue.get() == "a"
-    assert backoff_s(10_000) <= limits.BACKOFF_MAX_S
+    assert backoff_s(10_000) <= BACKOFF_MAX_S

@@ -12,8 +12,10 @@ from typing import Final
 from kvstore.agent.config import ConfigError, ListenAddress, check_port
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
-from kvstore.extensions.mesh.agent.gateway.limits import ADDRESSES_MAX
 from kvstore.model.checks.addresses import is_ip
+
+ADDRESSES_MAX: Final = 32
+"""Maximum number of listen addresses."""
 
 _WILDCARDS: Final = ("", "*")
 _SCHEMES: Final = ("", "http", "https")

@@ -15,7 +15,9 @@ from typing import Final
 
 from kvstore.agent.config import ConfigError
 from kvstore.client.tls import Tls
-from kvstore.extensions.mesh.agent.gateway.limits import CERTIFICATE_POLL_S
+
+CERTIFICATE_POLL_S: Final = 5.0
+"""Polling interval for the certificate files."""
 
 _LOG = logging.getLogger(__name__)
 

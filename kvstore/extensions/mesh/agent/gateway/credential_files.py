@@ -18,8 +18,10 @@ from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.certificate import reason
-from kvstore.extensions.mesh.agent.gateway.limits import CREDENTIAL_FILE_BYTES_MAX
 from kvstore.extensions.mesh.credentials import CredentialUse
+
+CREDENTIAL_FILE_BYTES_MAX: Final = 16 << 20
+"""Maximum size of a certificate, key, CA bundle or revocation list."""
 
 _RSA_BITS_MIN: Final = 2048
 _CURVES: Final = tuple(

@@ -23,9 +23,11 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, Delt
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFiles
 from kvstore.extensions.mesh.agent.gateway.credential_store import CredentialStore
-from kvstore.extensions.mesh.agent.gateway.limits import CREDENTIALS_SCAN_S
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_reports import GatewayReport
+
+CREDENTIALS_SCAN_S: Final = 1.0
+"""Interval between scans of the credentials, and between updates of the gateway's report."""
 
 _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "envoy.service.secret.v3.SecretDiscoveryService"

@@ -31,11 +31,10 @@ from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck, ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import UpdateRegistration
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
-from kvstore.extensions.mesh.agent.gateway import limits
 from kvstore.extensions.mesh.agent.gateway.addresses import reserve
 from kvstore.extensions.mesh.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.extensions.mesh.agent.gateway.certificate import Certificate
-from kvstore.extensions.mesh.agent.gateway.limits import REPORT_BYTES_MAX, REPORT_ERROR_CHARS_MAX
+from kvstore.extensions.mesh.agent.gateway.credentials import CREDENTIALS_SCAN_S
 from kvstore.extensions.mesh.agent.gateway.ports import allocate_ports
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport, port_key
 from kvstore.model.limits import METADATA_BYTES_MAX
@@ -43,6 +42,16 @@ from kvstore.model.names import ServiceName
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
+
+DNS_S: Final = 5.0
+"""How long clients may cache a gateway's DNS record."""
+IDLE_S: Final = 1.0
+"""Time without requests after which draining is complete, even if connections remain open."""
+REPORT_BYTES_MAX: Final = 12 * 1024
+"""Maximum size of the report in the gateway's metadata: several hundred credentials."""
+REPORT_ERROR_CHARS_MAX: Final = 300
+TOKEN_REFRESH_S: Final = 1.0
+"""Interval at which the gateway uses its token on all members to keep it valid."""
 
 
 _LOG = logging.getLogger(__name__)
@@ -123,7 +132,7 @@ class Gateway:
 
     async def _update_report(self, change: UpdateRegistration) -> None:
         while True:
-            await asyncio.sleep(limits.CREDENTIALS_SCAN_S)
+            await asyncio.sleep(CREDENTIALS_SCAN_S)
             self._publish(change, await self._with_report())
 
     def _publish(self, change: UpdateRegistration, service: ServiceConfig) -> None:
@@ -139,9 +148,7 @@ class Gateway:
         is_good = True
         while True:
             # Back off after a failed login.
-            await asyncio.sleep(
-                limits.TOKEN_REFRESH_S if is_good else agent_limits.REJECTED_RETRY_S
-            )
+            await asyncio.sleep(TOKEN_REFRESH_S if is_good else agent_limits.REJECTED_RETRY_S)
             is_good = await self._proxy.members.use_token()
 
     def _watch_certificate(self) -> Certificate | None:
@@ -192,11 +199,11 @@ class Gateway:
             await self.admin.fail_health_check()
         if not all_acknowledged:
             # Clients may still have the DNS record cached.
-            dns_wait_s = min(limits.DNS_S, timeout_s)
+            dns_wait_s = min(DNS_S, timeout_s)
             _LOG.info("waiting %.1f s for cached DNS records of the gateway to expire", dns_wait_s)
             await asyncio.sleep(dns_wait_s)
             timeout_s -= dns_wait_s
-        await self._proxy.wait_idle(self.admin.gateway_requests, limits.IDLE_S, timeout_s)
+        await self._proxy.wait_idle(self.admin.gateway_requests, IDLE_S, timeout_s)
 
     async def close(self) -> None:
         """Stops Envoy and releases all resources."""

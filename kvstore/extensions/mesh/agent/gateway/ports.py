@@ -21,7 +21,6 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError, WatchCompacted
 from kvstore.client.txn import ModRevision, Put
 from kvstore.client.values import KeyValue
-from kvstore.extensions.mesh.agent.gateway.limits import SERVICES_CACHED
 from kvstore.extensions.mesh.common_types import Protocol, application_ports, protocol_of
 from kvstore.extensions.mesh.names import DocumentName, document_key
 from kvstore.model.gateway_hostnames import (
@@ -38,6 +37,9 @@ from kvstore.model.names import (
     service_prefix,
     split_key,
 )
+
+SERVICES_CACHED: Final = 100_000
+"""Size of the cache of services that have a dedicated port."""
 
 _LOG = logging.getLogger(__name__)
 _SERVICES_END: Final = SERVICES_PREFIX[:-1] + b"0"

@@ -16,16 +16,32 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import h11
 
 from kvstore.base.async_import import load
 from kvstore.base.listeners import ConnectionListener
-from kvstore.extensions.mesh.agent.jwks import limits
 from kvstore.extensions.mesh.issuers import KeyRequest, format_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probes import one_line
 from kvstore.model.checks.target_policy import TargetPolicy
+
+ISSUERS_MAX: Final = 256
+"""Maximum number of issuers per Envoy."""
+REFRESH_S: Final = 300.0
+"""Refresh interval, which picks up key rotations."""
+RETRY_MIN_S: Final = 1.0
+RETRY_MAX_S: Final = 60.0
+"""Maximum delay of the exponential backoff after failed fetches."""
+STALE_KEYS_S: Final = 86_400.0
+"""How long cached keys stay valid while their issuer is unavailable."""
+IDLE_EVICTION_S: Final = 300.0
+"""Time without a request from Envoy after which an issuer is evicted."""
+REQUEST_HEAD_BYTES_MAX: Final = 64 * 1024
+"""Maximum size of the request line and headers of a request from Envoy."""
+REQUEST_READ_S: Final = 2.0
+"""Timeout for reading a request from Envoy."""
 
 _LOG = logging.getLogger(__name__)
 _READ_BYTES = 4096
@@ -113,8 +129,8 @@ class JwksCache:
         self, tasks: asyncio.TaskGroup, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
-            connection = h11.Connection(h11.SERVER, limits.REQUEST_HEAD_BYTES_MAX)
-            async with asyncio.timeout(limits.REQUEST_READ_S):
+            connection = h11.Connection(h11.SERVER, REQUEST_HEAD_BYTES_MAX)
+            async with asyncio.timeout(REQUEST_READ_S):
                 path = await _read_request_target(connection, reader)
             keys, problem = await self._keys(tasks, KeyRequest.of_path(path))
             status, body = (200, keys) if keys else (503, problem.encode())
@@ -132,8 +148,8 @@ class JwksCache:
         key = request.issuer, request.is_key_set
         issuer = self._issuers.get(key)
         if issuer is None:
-            if len(self._issuers) >= limits.ISSUERS_MAX:
-                return b"", f"too many issuers (maximum {limits.ISSUERS_MAX})"
+            if len(self._issuers) >= ISSUERS_MAX:
+                return b"", f"too many issuers (maximum {ISSUERS_MAX})"
             issuer = self._issuers[key] = _Issuer(*key)
             tasks.create_task(self._refresh_loop(issuer))
         issuer.requested_at, issuer.timeout_s = time.monotonic(), request.timeout_ms / 1000
@@ -144,16 +160,16 @@ class JwksCache:
 
     async def _refresh_loop(self, issuer: _Issuer) -> None:
         """Refreshes an issuer's keys for as long as Envoy requests them."""
-        retry_s = limits.RETRY_MIN_S
+        retry_s = RETRY_MIN_S
         # Each issuer has its own resolver threads, so that a hanging lookup blocks no other.
         with contextlib.closing(TargetPolicy()) as resolver:
-            while time.monotonic() - issuer.requested_at < limits.IDLE_EVICTION_S:
+            while time.monotonic() - issuer.requested_at < IDLE_EVICTION_S:
                 before = bool(issuer.keys), issuer.problem
                 await _refresh(issuer, resolver)
                 if issuer.problem:
-                    delay_s, retry_s = retry_s, min(2 * retry_s, limits.RETRY_MAX_S)
+                    delay_s, retry_s = retry_s, min(2 * retry_s, RETRY_MAX_S)
                 else:
-                    delay_s, retry_s = limits.REFRESH_S, limits.RETRY_MIN_S
+                    delay_s, retry_s = REFRESH_S, RETRY_MIN_S
                 is_first = not issuer.tried.is_set()
                 issuer.tried.set()
                 if is_first or before != (bool(issuer.keys), issuer.problem):
@@ -193,7 +209,7 @@ async def _refresh(issuer: _Issuer, resolver: TargetPolicy) -> None:
         # The problem is always displayed after the issuer's name, so do not repeat it.
         problem = problem.replace(f"{issuer.url.removesuffix('/')}/", "/")
         issuer.problem = one_line(_without_query(problem))
-        has_expired = issuer.keys and time.monotonic() - issuer.fetched_at > limits.STALE_KEYS_S
+        has_expired = issuer.keys and time.monotonic() - issuer.fetched_at > STALE_KEYS_S
         if has_expired or isinstance(error, NoKeysError):
             issuer.keys, issuer.is_revoked = b"", True
     else:

@@ -23,10 +23,12 @@ from yarl import URL
 
 from kvstore.base.strict_yaml import parse_json
 from kvstore.base.tls_contexts import web_context
-from kvstore.extensions.mesh.agent.jwks.limits import RESPONSE_BYTES_MAX
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.model.checks.target_policy import TargetError, TargetPolicy, destinations
+
+RESPONSE_BYTES_MAX: Final = 256 * 1024
+"""Maximum size of an issuer's metadata or key set."""
 
 _PUBLIC: Final = ("RSA", "EC", "OKP")
 """Asymmetric key types. With a symmetric key, any party that can verify a token can also forge

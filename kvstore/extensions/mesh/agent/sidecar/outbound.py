@@ -28,10 +28,12 @@ from kvstore.client.values import KeyValue, RangeResult
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
-from kvstore.extensions.mesh.agent.sidecar.limits import PORT_STEP
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
 from kvstore.extensions.mesh.common_types import application_ports
 from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
+
+PORT_STEP: Final = 10_000
+"""Offset of a sidecar's port from a port that the application may use."""
 
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)

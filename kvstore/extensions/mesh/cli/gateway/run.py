@@ -38,6 +38,9 @@ from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 
+DRAIN_S = 30.0
+"""Default drain time on shutdown."""
+
 _SERVICE = "gateway"
 _ANY_ADDRESS = ("0.0.0.0", "::")
 _TCP_PORTS = "20000-20999"
@@ -129,7 +132,7 @@ _TCP_PORTS = "20000-20999"
 )
 @click.option(
     "--drain",
-    default="30s",
+    default=f"{DRAIN_S:g}s",
     show_default=True,
     help="Maximum time to drain connections on shutdown.",
 )
