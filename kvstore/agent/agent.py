@@ -20,9 +20,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from kvstore.agent import restarting
 from kvstore.agent.addon import IsolatedNetwork, ProxyGroup, ServiceProxy, addons
-from kvstore.agent.child_process import ChildProcess
+from kvstore.agent.child_process import CHECK_NAME, ChildProcess, keep_running
 from kvstore.agent.config import AgentConfig, ServiceConfig
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
@@ -60,7 +59,7 @@ class _Service:
         """`has_process` is whether the agent starts the service's process, and `restarts` whether
         it restarts it."""
         self.config = config
-        self._extra_results = (restarting.CHECK_NAME,) if has_process and restarts else ()
+        self._extra_results = (CHECK_NAME,) if has_process and restarts else ()
         """Names of health results that do not come from configured checks."""
         self.process: ChildProcess | None = None
         self.proxy: ServiceProxy | None = None
@@ -275,9 +274,7 @@ class Agent:
         tasks = [task for service in self._services for task in self._start(service, scheduler)]
         if self._config.restart:
             self._restarting = [
-                asyncio.create_task(
-                    restarting.keep_running(each, partial(self._report_status, each))
-                )
+                asyncio.create_task(keep_running(each, partial(self._report_status, each)))
                 for each in self._processes
             ]
         watched = () if self._config.restart else self._processes
@@ -315,7 +312,7 @@ class Agent:
         """Reports a process's state to all of its services."""
         for each in self._services:
             if each.process is process:
-                each.health.set_result(restarting.CHECK_NAME, status, text)
+                each.health.set_result(CHECK_NAME, status, text)
 
     def _log_failure(self, error: BaseException) -> None:
         if isinstance(error, RegistrationRejectedError):

@@ -11,10 +11,11 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
+from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)
 
@@ -173,3 +174,34 @@ def _stdin_is_terminal() -> bool:
         return os.isatty(0)
     except OSError:
         return False
+
+
+# ---- restarting ---------------------------------------------------------------------------------
+# Restarts an application that exits. Its instances are DOWN in the meantime.
+
+
+CHECK_NAME: Final = "program"
+"""Check name under which the process's state is reported."""
+
+
+async def keep_running(process: ChildProcess, report: Callable[[CheckStatus, str], None]) -> None:
+    """Restarts a started process whenever it exits, with exponential backoff that resets after a
+    stable run."""
+    clock = asyncio.get_running_loop().time
+    backoff_s = limits.RESTART_MIN_S
+    report(CheckStatus.UP, f"{process.name} is running")
+    while True:
+        started_at = clock()
+        await process.wait()
+        if clock() - started_at > limits.STABLE_S:
+            backoff_s = limits.RESTART_MIN_S
+        _LOG.warning("%s %s; restarting in %g s", process.name, process.exit_description, backoff_s)
+        report(CheckStatus.DOWN, f"{process.name} {process.exit_description} and will be restarted")
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
+        try:
+            await process.start()
+        except StartError as error:
+            _LOG.error("%s; retrying", error.message)
+        else:
+            report(CheckStatus.UP, f"{process.name} was restarted")

@@ -21,7 +21,7 @@ from kvstore.agent.exits import StartError
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
-from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
+from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector

@@ -5,7 +5,8 @@ Every agent imports this module, so it imports the rest of the mesh only when th
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -21,13 +22,13 @@ from kvstore.agent.config import (
     MeshConfig,
     OpenPort,
     ServiceConfig,
+    check_port,
     parse_listen,
     parse_ports,
 )
 from kvstore.base.go_values import BadValueError, parse_size
 from kvstore.cli.options import RenamedOption
 from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
-from kvstore.extensions.mesh.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 
 if TYPE_CHECKING:
     from kvstore.base.strict_yaml import Fields, SourceNode
@@ -374,3 +375,37 @@ def _check_transparent(config: AgentConfig) -> None:
             "--transparent cannot be combined with --no-stop-with-agent: the application has no "
             "network access without the agent"
         )
+
+
+# ---- ports --------------------------------------------------------------------------------------
+# Parses and validates the ports that a transparent sidecar leaves open.
+
+
+def parse_excluded_ports(values: Iterable[str]) -> tuple[OpenPort, ...]:
+    """Parses lists such as `9090,53/udp`. Raises ConfigError."""
+    ports = []
+    for text in _items(values):
+        match = re.fullmatch(r"([0-9]{1,6})(?:/(tcp|udp))?", text)
+        if not match:
+            raise ConfigError(
+                f"invalid port {text!r:.80}: use PORT or PORT/udp, such as 9090,53/udp"
+            )
+        ports.append(OpenPort(check_port(int(match[1])), match[2] or "tcp"))
+    return tuple(dict.fromkeys(ports))
+
+
+def parse_host_ports(values: Iterable[str]) -> tuple[int, ...]:
+    """Parses lists such as `5432,6379`, or `none`. Raises ConfigError."""
+    items = _items(values)
+    if items == ["none"]:
+        return ()
+    for text in items:
+        if not re.fullmatch(r"[0-9]{1,6}", text):
+            raise ConfigError(
+                f"invalid port {text!r:.80}: use TCP ports such as 5432,6379, or none"
+            )
+    return tuple(dict.fromkeys(check_port(int(each)) for each in items))
+
+
+def _items(values: Iterable[str]) -> list[str]:
+    return [each.strip() for text in values for each in text.split(",")]

@@ -7,13 +7,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.extensions.mesh.services.gateway_acks import AckCollector
+from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
 from kvstore.model.names import ServiceName
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
-
 
 _METHOD: Final = "mesh_proxies"
 _RESPONSE_TIMEOUT_S: Final = 1.0
@@ -73,3 +71,43 @@ class ProxyCollector:
             case _:
                 raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
         return [proxy.packed() for proxy in self.local(service)]
+
+
+# ---- gateway acks -------------------------------------------------------------------------------
+# Collects from all members which configuration their gateways have acknowledged.
+
+
+_ACKS_METHOD: Final = "mesh_gateway_acks"
+_TIMEOUT_S: Final = 1.0
+
+
+class AckCollector:
+    """Queries the other members, and responds to their queries."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.local: Callable[[], Sequence[GatewayAck]] = tuple
+        """Returns the ACKs of gateways connected to this member. Set by the xDS server when it
+        starts."""
+        node.register_rpc(_ACKS_METHOD, self._respond)
+
+    async def collect(self) -> GatewayAcks:
+        """Returns the acknowledgments of all connected gateways."""
+        replies = await asyncio.gather(*map(self._query, self._node.remote_members))
+        acks = [*self.local(), *(ack for reply in replies for ack in reply or ())]
+        # A gateway that has just reconnected can have two streams.
+        acks.sort(key=lambda each: each.revision)
+        return GatewayAcks({each.node: each for each in acks}, None not in replies)
+
+    async def _query(self, member: int) -> Sequence[GatewayAck] | None:
+        try:
+            reply = await self._node.calls.call(member, _ACKS_METHOD, [], _TIMEOUT_S)
+            return [GatewayAck.parse(each) for each in reply]
+        except EtcdError as error:
+            detach(error)
+        except (TypeError, ValueError):
+            pass  # the reply is from an incompatible version
+        return None
+
+    async def _respond(self, _request: Any) -> Any:
+        return [list(each) for each in self.local()]

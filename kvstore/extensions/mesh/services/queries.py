@@ -28,7 +28,6 @@ from kvstore.extensions.mesh.names import DocumentName, Scope, document_key
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.services.gateway_acks import AckCollector
 from kvstore.extensions.mesh.services.kind_permissions import without_denied
 from kvstore.extensions.mesh.services.permissions import (
     KeyRanges,
@@ -39,7 +38,7 @@ from kvstore.extensions.mesh.services.permissions import (
     readable_by,
     resource_not_found,
 )
-from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.proxy_status import AckCollector, ProxyCollector
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.workloads import service_view

@@ -21,9 +21,9 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
-from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.check import ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
+from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance, UpdateRegistration
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Inbound, SidecarContext, bootstrap
