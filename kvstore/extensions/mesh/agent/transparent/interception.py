@@ -1,6 +1,6 @@
 """Routes all of an application's inbound and outbound connections through its sidecar.
 
-The application runs in its own network namespace (`network`), where service names resolve to
+The application runs in its own network namespace (`dedicated`), where service names resolve to
 virtual addresses (`hosts`, `resolver`) and Envoy receives all connections
 (`kvstore.extensions.mesh.envoy.transparent_listener`).
 """

@@ -35,7 +35,7 @@ from kvstore.extensions.mesh.policies import Policies
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 
-DOCUMENTS = sorted((Path(__file__).parents[2] / "golden/mesh").glob("*.yaml"))
+DOCUMENTS = sorted((Path(__file__).parents[4] / "golden/mesh").glob("*.yaml"))
 BOTH = sidecar(
     calls={
         "payment": "127.1.0.1:8080",
