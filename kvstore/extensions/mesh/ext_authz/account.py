@@ -7,6 +7,7 @@ from math import ceil
 from typing import Final
 
 from kvstore.extensions.mesh.ext_authz.response import (
+    AHEAD_MAX,
     UNLIMITED,
     ahead_metadata,
     allowed,
@@ -22,8 +23,6 @@ from kvstore.extensions.mesh.quotas.local_allowance import LocalAllowance
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.call import Call
 
-AHEAD_MAX: Final = 100
-"""Maximum requests per API key that a gateway thread may admit without waiting for a check."""
 AHEAD_SHARE: Final = 8
 """A gateway thread may admit only one in this many of the local allowance, because other threads do
 the same."""

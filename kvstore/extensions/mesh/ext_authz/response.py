@@ -9,10 +9,11 @@ import json
 from functools import lru_cache
 from typing import Final
 
-from kvstore.extensions.mesh.ext_authz.account import AHEAD_MAX
 from kvstore.extensions.mesh.quotas.records import UNITS, Plan
 from kvstore.pb import authorization_pb2 as pb
 
+AHEAD_MAX: Final = 100
+"""Maximum requests per API key that a gateway thread may admit without waiting for a check."""
 KEY_HEADER: Final = "x-api-key"
 _OVERWRITE: Final = 2
 """The append action that overwrites existing headers of the same name."""
