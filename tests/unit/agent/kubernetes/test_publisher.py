@@ -13,11 +13,12 @@ import pytest
 from aiohttp import web
 
 from kvstore.agent.importer.source import SourceError
+from kvstore.agent.kubernetes import work_queue
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.api import Api
 from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
-from kvstore.agent.kubernetes.work_queue import BACKOFF_MAX_S, BACKOFF_MIN_S, WorkQueue, backoff_s
+from kvstore.agent.kubernetes.work_queue import BACKOFF_MAX_S, WorkQueue, backoff_s
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, encode
@@ -277,7 +278,7 @@ async def test_watches_that_end_early_back_off() -> None:
         fake.intercept = end_watches
         await fake.compact()
         await until(lambda: len(times) >= 5)
-    assert times[4] - times[3] >= 8 * BACKOFF_MIN_S
+    assert times[4] - times[3] >= 8 * work_queue.BACKOFF_MIN_S
 
 
 @on_loop

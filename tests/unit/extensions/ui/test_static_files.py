@@ -12,7 +12,7 @@ import kvstore
 from tests.support.site import site
 from tests.unit.store.node.on_loop import on_loop
 
-STATIC = Path(kvstore.__file__).parent / "frontends" / "ui" / "static"
+STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))
 BYTES_MAX = 150_000
 IMPORT = re.compile(r'^import (?:\{([^}]*)\} from )?"([^"]+)";', re.M)

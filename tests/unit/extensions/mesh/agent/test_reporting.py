@@ -63,14 +63,18 @@ async def run_denied(address: str) -> None:
 
 def agent_logs(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Returns the agent's log messages, excluding those of the in-process member."""
-    return [each.getMessage() for each in caplog.records if each.name.startswith("kvstore.agent")]
+    return [
+        each.getMessage()
+        for each in caplog.records
+        if each.name.startswith(("kvstore.agent", "kvstore.extensions.mesh.agent"))
+    ]
 
 
 def test_agents_report_only_while_a_viewer_is_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "STATS_INTERVAL_S", 0.05)
-    caplog.set_level(logging.INFO, "kvstore.agent")
+    caplog.set_level(logging.INFO, "kvstore.extensions.mesh.agent")
     with member_thread(tmp_path) as member:
         with Client(member.address, timeout=30) as client:
             for name in ("root", "agent", "other"):

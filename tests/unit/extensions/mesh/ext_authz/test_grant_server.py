@@ -49,7 +49,9 @@ def grant_server(log: Log) -> GrantServer:
     async def in_step() -> None:
         pass
 
-    catalog: Any = SimpleNamespace(gateway={}, wait_in_sync=in_step)
+    catalog: Any = SimpleNamespace(
+        table=lambda _prefix: SimpleNamespace(by_key={}), wait_in_sync=in_step
+    )
     return GrantServer(log, catalog, index)  # type: ignore[arg-type]
 
 

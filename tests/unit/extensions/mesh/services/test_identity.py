@@ -290,7 +290,11 @@ async def test_issuance_is_logged_with_a_rate_limit(
         signed = await member.sign()
     member.node.later_s += 2
     await member.sign("cart")
-    lines = [each for each in caplog.records if each.name.endswith("identity_ledger")]
+    lines = [
+        each
+        for each in caplog.records
+        if each.name.endswith("services.identity") and each.msg.startswith("issued")
+    ]
     assert [each.getMessage().partition(" until")[0] for each in lines] == [
         "issued a certificate to 127.0.0.1 for shop/order, valid",
         "issued a certificate to 127.0.0.1 for shop/cart, valid",
