@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
+from kvstore.agent.exits import AgentExit
 from kvstore.client import Client
 from kvstore.client.registry import Health, Instance, InstanceEvent, Selection, Status
 from tests.support.agents import (
@@ -514,3 +516,26 @@ def test_invalid_arguments_are_reported(
     agent = run(*flags)
     assert agent.wait() == code
     assert words in agent.log()
+
+
+@pytest.mark.fresh
+def test_registers_an_application_without_the_extensions(
+    run: Run, client: Client, port: int, tmp_path: Path
+) -> None:
+    """`python -m` finds the copy of the package in each agent's working directory."""
+    for number in range(2):
+        package = tmp_path / f"agent{number}" / "kvstore"
+        # An editable installation would supply the directory if it were missing.
+        (package / "extensions").mkdir(parents=True)
+        (package / "extensions" / "__init__.py").touch()
+        for each in Path(kvstore.__file__).parent.iterdir():
+            if each.name != "extensions":
+                (package / each.name).symlink_to(each)
+    agent = run("--service=bare", f"--port={port}", "--drain=0s", "--", "sleep", "600")
+    (tmp_path / "mesh.yaml").write_text("services: [{service: a, port: 80, mesh: {}}]")
+    meshed = run(f"--config={tmp_path / 'mesh.yaml'}")
+    assert meshed.wait() == AgentExit.USAGE
+    assert "services[0].mesh: unknown field" in meshed.log()
+    until(lambda: found(client, "bare"), "the registration")
+    assert agent.stop() == 128 + signal.SIGTERM
+    assert not found(client, "bare")
