@@ -43,7 +43,13 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.client": {"kvstore.model"},
     "kvstore.integrations": {"kvstore.model", "kvstore.client"},
     "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.client"},
-    "kvstore.agent.commands": {"kvstore.model", "kvstore.client", "kvstore.agent", "kvstore.cli"},
+    "kvstore.agent.commands": {
+        "kvstore.model",
+        "kvstore.client",
+        "kvstore.agent",
+        "kvstore.cli",
+        "kvstore.server",
+    },
     "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.frontends"},
     "kvstore.testing": {"kvstore.client", "kvstore.server"},
     "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
