@@ -24,6 +24,7 @@ EXTENSION = Extension(
     flags={"Workload identity": MESH_FLAGS},
     component="component:configure_mesh",
     always_on=True,
+    tables="services.config:TABLES",
     rpcs={
         "kvstore.identity.v1.Identity": {
             "checked": "Sign",
@@ -40,6 +41,8 @@ EXTENSION = Extension(
             "checked": "StreamAggregatedResources DeltaAggregatedResources"
         },
     },
+    api_handlers="ui.mesh:HANDLERS",
+    agent="agent.addon:ADDON",
     commands={
         "mesh": CommandEntry(
             f"{__name__}.cli.mesh",

@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
-from kvstore.extensions.mesh.ext_authz.limits import WRITE_BATCH_SIZE
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
+from kvstore.model.names import GATEWAY_PREFIX
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.quotas.index import PlanIndex
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
+
+WRITE_BATCH_SIZE: Final = 1_000
+"""Maximum client quotas per log entry."""
 
 
 _LOG = logging.getLogger(__name__)
@@ -122,7 +125,7 @@ class GrantServer:
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
-        records = self._catalog.gateway
+        records = self._catalog.table(GATEWAY_PREFIX).by_key
         quota, holder = (
             records.get(quota_key(name)),
             records.get(client_key(name.partition("/")[0])),

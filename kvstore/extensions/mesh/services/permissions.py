@@ -86,7 +86,7 @@ def resource_not_found(
     """Returns the error for a missing resource, suggesting a similar name."""
     kind, _ = document_of_key(key)
     candidates = {}
-    for each in users.readable(principal, catalog.documents.by_key):
+    for each in users.readable(principal, catalog.table(MESH_PREFIX).by_key):
         if each.startswith(MESH_PREFIX + f"{kind}/".encode()):
             with suppress(ValidationError):  # clients can write arbitrary keys under the prefix
                 candidates[each.decode(errors="replace")] = title_of(each)

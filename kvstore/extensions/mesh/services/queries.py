@@ -28,7 +28,6 @@ from kvstore.extensions.mesh.names import DocumentName, Scope, document_key
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.services.gateway_acks import AckCollector
 from kvstore.extensions.mesh.services.kind_permissions import without_denied
 from kvstore.extensions.mesh.services.permissions import (
     KeyRanges,
@@ -39,17 +38,23 @@ from kvstore.extensions.mesh.services.permissions import (
     readable_by,
     resource_not_found,
 )
-from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.proxy_status import AckCollector, ProxyCollector
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.workloads import service_view
 from kvstore.frontends.grpc.call import Call
 from kvstore.model.instances import is_routable
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.model.names import (
+    DEFAULT_NAMESPACE,
+    MESH_PREFIX,
+    ServiceName,
+    ValidationError,
+    check_label,
+)
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import StoredResource
+from kvstore.registry.catalog_tables import StoredKey
 from kvstore.store.node.users import Principal, Users
 
 
@@ -84,7 +89,7 @@ class MeshQueries:
         namespace = request.namespace and check_label(request.namespace, "namespace")
         snapshot = await self._config.snapshot()
         permit_reading(self._users, call.principal, keys_of(kind, namespace, request.name))
-        by_key = dict(self._catalog.documents.by_key)
+        by_key = dict(self._catalog.table(MESH_PREFIX).by_key)
         stored = {key: by_key[key] for key in self._users.readable(call.principal, by_key)}
         filters = kind or "", namespace, request.name
         resources = await self._threads.run(
@@ -174,7 +179,7 @@ class MeshQueries:
 
 
 def _matching_resources(
-    stored: Mapping[bytes, StoredResource], snapshot: ConfigSnapshot, filters: tuple[str, str, str]
+    stored: Mapping[bytes, StoredKey], snapshot: ConfigSnapshot, filters: tuple[str, str, str]
 ) -> Iterator[Any]:
     """Yields the resources that match a kind, namespace and name. An empty filter matches
     everything."""
@@ -327,7 +332,7 @@ class MeshStatus:
         self,
         messages: Sequence[Any],
         snapshot: ConfigSnapshot,
-        stored: Mapping[bytes, StoredResource],
+        stored: Mapping[bytes, StoredKey],
         user: Principal | None,
     ) -> None:
         """Sets `status` in Document messages. `stored` has all resources, readable or not.

@@ -21,9 +21,9 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
-from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.check import ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
+from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance, UpdateRegistration
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Inbound, SidecarContext, bootstrap
@@ -94,8 +94,9 @@ class Sidecar:
                     self.application, client, own, has_process=has_process
                 )
         self.admin: Final = self._proxy.admin
-        self.issuers: Final = self._proxy.issuers
+        self.report_issuers: Final = self._proxy.issuers.report
         self.claims: Final = self._proxy.reserved.claims
+        self.inherited: Final = self.claims.descriptors
         self._check: SidecarCheck | None = None
 
     # ---- startup -------------------------------------------------------------------------------

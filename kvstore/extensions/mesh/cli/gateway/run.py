@@ -13,8 +13,6 @@ from kvstore.agent.commands.common import (
     LOG_LEVEL,
     config_errors_as_usage,
     detect_local_address,
-    envoy_config,
-    envoy_options,
     parse_flag,
     run_agent,
 )
@@ -36,8 +34,12 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import RenamedOption
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
+
+DRAIN_S = 30.0
+"""Default drain time on shutdown."""
 
 _SERVICE = "gateway"
 _ANY_ADDRESS = ("0.0.0.0", "::")
@@ -130,7 +132,7 @@ _TCP_PORTS = "20000-20999"
 )
 @click.option(
     "--drain",
-    default="30s",
+    default=f"{DRAIN_S:g}s",
     show_default=True,
     help="Maximum time to drain connections on shutdown.",
 )
