@@ -53,6 +53,11 @@ class Extension(NamedTuple):
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
 
+    owned_keys: str = ""
+    """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
+    prefix_flag: str = ""
+    """The flag that sets the prefix of those of its keys that are outside /kvstore/."""
+
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
 
@@ -78,3 +83,14 @@ def installed() -> tuple[Extension, ...]:
 def declared(field: str) -> list[Any]:
     """Imports and returns what the extensions refer to in one field of their declarations."""
     return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]
+
+
+def prefix_flags() -> dict[str, str]:
+    """Returns the name and the default of each extension's `prefix_flag`."""
+    return {
+        flag.name: flag.default
+        for each in installed()
+        for group in each.flags.values()
+        for flag in group
+        if flag.name == each.prefix_flag
+    }

@@ -9,14 +9,18 @@ from __future__ import annotations
 import copy
 import signal
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial, reduce
 from typing import Any
 
 import click
 
+from kvstore.base.extension import prefix_flags
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 _SIMILARITY_CUTOFF = 0.75
 """Similarity cutoff for suggestions. Lower values match unrelated short words, such as auth and
@@ -232,6 +236,28 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
     _option("--debug", "Enable debug logging and print tracebacks.", is_flag=True),
 )
 """etcdctl-compatible global flags."""
+
+
+def enumerated(words: Sequence[str], conjunction: str = "and") -> str:
+    """Joins words as in a sentence: a, b and c."""
+    return f" {conjunction} ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+
+
+def with_options(options: Iterable[Decorator]) -> Decorator:
+    """Combines the decorators of several options, which help then lists in this order."""
+    return partial(reduce, lambda command, option: option(command), list(options)[::-1])
+
+
+def prefix_options(subject: str, side: str = "") -> Decorator:
+    """Adds the options that `OwnedKeys.of` reads. `subject` names the cluster in their help."""
+    return with_options(
+        click.option(
+            f"--{side}{flag}",
+            metavar="PREFIX",
+            help=f"The {subject}'s --{flag}, if it cannot be queried.",
+        )
+        for flag in prefix_flags()
+    )
 
 
 class _GoFlags(click.Command):

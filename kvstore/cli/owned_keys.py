@@ -1,121 +1,78 @@
-"""The key prefixes that kvstore's APIs own, and how each is restored and mirrored.
+"""Collects the key prefixes that the core and the extensions own, to restore and mirror them.
 
-Every prefix needs a row in `OwnedKeys`, and in docs/how-to/point-in-time-restore.md. Any other key
-belongs to the user, and is copied as it is.
+Every prefix needs a row, here or in an extension's `owned_keys`, and in
+docs/how-to/point-in-time-restore.md. An internal key without one is never written, because its
+owner is not installed and its invariants are unknown. Any other key belongs to the user, and is
+copied as it is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore import client
-from kvstore.base.go_values import json_object
+from kvstore.base.extension import installed, prefix_flags
 from kvstore.cli.context import as_bytes
 from kvstore.cli.exits import CliError
 from kvstore.client.call import Effect, Unary, as_is
-from kvstore.extensions.consul.key_copies import ConsulKeys, check_node, check_query, check_service
-from kvstore.extensions.consul.model import keys as consul_keys
-from kvstore.extensions.mesh.quotas import names as quotas
-from kvstore.extensions.zookeeper.key_copies import Sequences, Znodes, is_tree_value
 from kvstore.model import names
 from kvstore.model.instances import decode
-from kvstore.model.key_copies import Copy, Excluded, PendingWrites, Rule
+from kvstore.model.key_copies import (
+    AS_IS,
+    INTERNAL_PREFIX,
+    LOCAL,
+    Copy,
+    KeyOwner,
+    PendingWrites,
+    Row,
+    Rule,
+)
 from kvstore.pb.diagnostics_pb2 import ReportRequest
-from kvstore.pb.kv_pb2 import KeyValue
 
-_INTERNAL: Final = b"/kvstore/"
-_SECRETS: Final = _INTERNAL + b"secrets/"
-_FLAGS: Final = {"consul-kv-prefix": "/consul/kv/", "zookeeper-prefix": "/zookeeper/"}
-"""The server flags that move an API's keys, with their defaults."""
-_ZOOKEEPER_SESSION: Final = "belongs to a ZooKeeper session"
-_AS_IS: Final = Rule()
-
-
-class Row(NamedTuple):
-    """How the keys with a prefix are written."""
-
-    prefix: bytes
-    restore: Rule
-    mirror: Rule
-    scope: bytes = _INTERNAL
-    """A restore includes them only if its own prefix starts with this."""
-    companions: tuple[bytes, ...] = ()
-    """The other prefixes that a restore of these keys reads from the backup."""
-
-
-def _row(prefix: bytes, rule: Rule, scope: bytes = _INTERNAL) -> Row:
-    return Row(prefix, rule, rule, scope)
+_SECRETS: Final = INTERNAL_PREFIX + b"secrets/"
+_NO_OWNER: Final = Rule(lambda _pending, _copy: "belongs to an extension that is not installed")
+"""Not `Excluded`, which would also reject a selection of /kvstore/ as a whole."""
 
 
 class OwnedKeys:
     """The owned prefixes of one cluster."""
 
     def __init__(
-        self, consul: bytes = b"/consul/kv/", zookeeper: bytes = b"/zookeeper/", user: Rule = _AS_IS
+        self, flags: Mapping[str, str] | None = None, guessed: Collection[str] = (), side: str = ""
     ) -> None:
-        """`consul` and `zookeeper` are the values of the flags. `user` applies to unowned keys."""
-        self.consul = consul
-        self.znodes = Znodes(zookeeper)
-        tree = self.znodes.keys
-        with_node = Excluded("written with its ZooKeeper node", derived=True)
-        consul_session = Excluded("belongs to a Consul session")
-        local = Excluded("describes the running cluster")
-        counted = Excluded("counts what the running cluster has granted")
-        self.rows = [
-            _row(consul_keys.NOTES, Excluded("written with its Consul key", derived=True)),
-            _row(consul_keys.LOCKS, consul_session),
-            _row(consul_keys.SESSIONS, consul_session),
-            _row(consul_keys.EVENTS, Excluded("a Consul event would be delivered again")),
-            _row(consul_keys.QUERIES, Rule(check_query)),
-            _row(names.NODES_PREFIX, Rule(check_node)),
-            Row(
-                names.CONSUL_CATALOG_PREFIX + b"ttl/",
-                Excluded("only the service can renew its TTL check"),
-                _AS_IS,
-            ),
-            _row(names.SERVICES_PREFIX, Rule(_check_instance)),
-            _row(names.NAMESPACES_PREFIX, _AS_IS),
-            _row(names.SETTINGS_PREFIX, _AS_IS),
-            _row(names.MESH_PREFIX, _AS_IS),
-            Row(quotas.PLANS_PREFIX, Rule(_check_plan), _AS_IS, names.GATEWAY_PREFIX),
-            Row(quotas.CLIENTS_PREFIX, Rule(_check_client, rank=1), _AS_IS, names.GATEWAY_PREFIX),
-            _row(quotas.QUOTAS_PREFIX, counted),
-            _row(quotas.USAGE_PREFIX, counted),
-            _row(_SECRETS, Rule(_check_secret), _SECRETS),
-            Row(
-                _INTERNAL + b"identity/authorities",
-                Rule(_check_authorities),
-                Excluded("each cluster has its own certificate authority"),
-                _INTERNAL + b"identity/",
-            ),
-            _row(_INTERNAL + b"identity/issued/", counted),
-            _row(names.ADDRESSES_PREFIX, local),
-            _row(names.GUARDS_PREFIX, local),
-            _row(names.CHECKERS_PREFIX, local),
-            _row(names.TLS_CHECKERS_PREFIX, local),
-            _row(names.EXTENDED_CHECKERS_PREFIX, local),
-            _row(_INTERNAL + b"figures/", local),
-            _row(_INTERNAL + b"backups/", local),
-            _row(_INTERNAL, _AS_IS),
-            Row(
-                consul,
-                ConsulKeys(consul),
-                ConsulKeys(consul, with_locked=True),
-                b"",
-                (consul_keys.NOTES, consul_keys.LOCKS),
-            ),
-            Row(tree.nodes, self.znodes, self.znodes, b"", (tree.nodes, tree.counters("/"))),
-            Row(tree.counters("/"), with_node, Sequences(self.znodes), b""),
-            _row(tree.expiring + b"/", with_node, b""),
-            _row(tree.sessions, Excluded(_ZOOKEEPER_SESSION), b""),
-            _row(tree.ephemerals, Excluded(_ZOOKEEPER_SESSION, derived=True), b""),
-            _row(tree.owners, Excluded(_ZOOKEEPER_SESSION, derived=True), b""),
-            _row(b"", user, b""),
+        """`flags` has the cluster's prefix flags that are known. The others have their defaults,
+        which for those in `guessed` may be wrong. `side` starts the options that correct them."""
+        defaults = prefix_flags()
+        values = {**defaults, **(flags or {})}
+        extensions = [each for each in installed() if each.owned_keys]
+        self.owners: list[KeyOwner] = [
+            each.load(each.owned_keys)(as_bytes(values.get(each.prefix_flag, "")))
+            for each in extensions
         ]
-        """The first row that matches a key applies."""
+        checks = (
+            partial(_reject_misplaced, owner, each.prefix_flag, side)
+            for each, owner in zip(extensions, self.owners, strict=True)
+            if each.prefix_flag in guessed
+        )
+        rows = [
+            Row.of(names.SERVICES_PREFIX, Rule(self._check_instance)),
+            Row.of(names.NAMESPACES_PREFIX, AS_IS),
+            Row.of(names.SETTINGS_PREFIX, AS_IS),
+            Row.of(_SECRETS, Rule(_check_secret), _SECRETS),
+            Row.of(names.GUARDS_PREFIX, LOCAL),
+            Row.of(names.CHECKERS_PREFIX, LOCAL),
+            Row.of(names.TLS_CHECKERS_PREFIX, LOCAL),
+            Row.of(names.EXTENDED_CHECKERS_PREFIX, LOCAL),
+            *(row for owner in self.owners for row in owner.rows()),
+            Row.of(INTERNAL_PREFIX, _NO_OWNER),
+            *(Row.of(as_bytes(values[flag]), _NO_OWNER) for flag in values if flag not in defaults),
+            Row.of(b"", Rule(*checks), b""),
+        ]
+        self.rows = sorted(rows, key=lambda row: not row.prefix.startswith(INTERNAL_PREFIX))
+        """The first row that matches a key applies. No flag can hide an internal one."""
 
     def row(self, key: bytes) -> Row:
         """Returns the row of a key, or the row that encloses a prefix."""
@@ -130,60 +87,43 @@ class OwnedKeys:
         reported: Mapping[str, str] = {}
         with suppress(client.PermissionDeniedError, client.NotSupportedError):
             reported = cluster.call(Unary.of(ReportRequest(), Effect.READ, as_is)).flags
-        known = {
-            flag: options[(side + flag).replace("-", "_")] or reported.get(flag) for flag in _FLAGS
-        }
-        if flag := next((flag for flag in known if known[flag] == "<redacted>"), None):
+        given = {flag: options[(side + flag).replace("-", "_")] for flag in prefix_flags()}
+        # The cluster may have extensions that this installation lacks.
+        flags = {flag: value for flag, value in reported.items() if flag.endswith("-prefix")}
+        flags |= {flag: value for flag, value in given.items() if value}
+        if flag := next((flag for flag in given if flags.get(flag) == "<redacted>"), None):
             raise CliError(
                 f"cannot determine the cluster's --{flag}, because its version does not report it; "
                 f"pass the value as --{side}{flag}"
             )
-        consul, zookeeper = (as_bytes(known[flag] or default) for flag, default in _FLAGS.items())
-        is_certain = reported or known["zookeeper-prefix"]
-        return cls(consul, zookeeper, _AS_IS if is_certain else Rule(partial(_reject_tree, side)))
+        return cls(flags, () if reported else given.keys() - flags.keys(), side)
+
+    def _check_instance(self, pending: PendingWrites, copy: Copy) -> str:
+        """Skips an instance that an application or an extension relies on."""
+        live = pending.get(copy.key)
+        for kv in filter(None, (live, copy.original)):
+            with suppress(names.ValidationError):
+                instance = decode(kv.value, names.split_key(copy.key))
+                if kv is live and kv.lease and kv.lease == instance.lease:
+                    return "registered by a running application"
+                for owner in self.owners:
+                    if reason := owner.check_instance(pending, instance, kv is live):
+                        return reason
+        return ""
 
 
-def _reject_tree(side: str, _pending: PendingWrites, copy: Copy) -> str:
-    """Raises CliError for a key that shows the default --zookeeper-prefix to be a wrong guess."""
-    if copy.key == copy.source_key and copy.original and is_tree_value(copy.original.value):
+def _reject_misplaced(
+    owner: KeyOwner, flag: str, side: str, _pending: PendingWrites, copy: Copy
+) -> str:
+    """Raises CliError for a key that shows the default of a prefix flag to be a wrong guess."""
+    whole = copy.original and owner.recognize(copy.original.value)
+    if whole and copy.key == copy.source_key:
         raise CliError(
-            f"cannot write {copy.key.decode(errors='replace')!r}: it is part of a ZooKeeper tree; "
-            f"pass the cluster's --zookeeper-prefix as --{side}zookeeper-prefix"
+            f"cannot write {copy.key.decode(errors='replace')!r}: it is part of {whole}; "
+            f"pass the cluster's --{flag} as --{side}{flag}"
         )
     return ""
 
 
-def _check_instance(pending: PendingWrites, copy: Copy) -> str:
-    """Skips an instance that an application, a ZooKeeper node or a Consul session relies on."""
-    live = pending.get(copy.key)
-    for kv in filter(None, (live, copy.original)):
-        with suppress(names.ValidationError):
-            instance = decode(kv.value, names.split_key(copy.key))
-            if "zookeeper_tree" in instance.extra:
-                return "registered from a ZooKeeper node"
-            if kv is live and kv.lease and kv.lease == instance.lease:
-                return "registered by a running application"
-            if kv is live and (reason := check_service(pending, instance)):
-                return reason
-    return ""
-
-
-def _check_plan(pending: PendingWrites, copy: Copy) -> str:
-    clients = [] if copy.original else pending.scan(quotas.CLIENTS_PREFIX)
-    return "an API key uses this plan" if copy.key in map(_plan_key, clients) else ""
-
-
-def _check_client(pending: PendingWrites, copy: Copy) -> str:
-    return "" if not copy.original or pending.get(_plan_key(copy.original)) else "has no plan"
-
-
-def _plan_key(record: KeyValue) -> bytes:
-    return quotas.PLANS_PREFIX + f"{json_object(record.value).get('plan')}".encode(errors="replace")
-
-
 def _check_secret(_pending: PendingWrites, copy: Copy) -> str:
     return "" if copy.source_key.endswith(copy.key) else "a renamed secret cannot be decrypted"
-
-
-def _check_authorities(pending: PendingWrites, copy: Copy) -> str:
-    return "running workloads trust this certificate authority" if pending.get(copy.key) else ""

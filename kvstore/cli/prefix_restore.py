@@ -8,10 +8,10 @@ The restore keeps no state: running it again compares again and resumes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore import client
 from kvstore.cli.context import as_bytes
@@ -26,7 +26,7 @@ from kvstore.cli.key_writer import (
     write,
 )
 from kvstore.cli.owned_keys import OwnedKeys
-from kvstore.model.key_copies import Copy, Excluded
+from kvstore.model.key_copies import Copy, Excluded, PathOption
 from kvstore.pb.kv_pb2 import KeyValue
 
 _PAGE_KEYS: Final = 5_000
@@ -58,35 +58,30 @@ class PrefixOptions(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """The keys to restore: those with a prefix, or a ZooKeeper subtree among them."""
+    """The keys to restore: those with a prefix that pass a filter."""
 
     prefix: bytes
     owned: OwnedKeys
-    subtree: str = ""
+    matches: Callable[[bytes], bool] = lambda _key: True
 
     @classmethod
-    def of(cls, cluster: client.Client, options: Mapping[str, Any]) -> Selection:
-        """Returns what the command's options select. Raises CliError if it cannot be restored."""
-        owned = OwnedKeys.of(cluster, options)
-        if (path := options["zookeeper_path"]) is not None:
-            path = path[:1] + path[1:].removesuffix("/")
-            if owned.znodes.keys.path_of(owned.znodes.keys.node(path)) is None:
-                raise bad_args(f"invalid --zookeeper-path {path!r}; use a path such as /config")
-            return cls(owned.znodes.keys.nodes, owned, path)
-        if (path := options["consul_path"]) is not None:
-            return cls(owned.consul + as_bytes(path.removeprefix("/")), owned)
-        prefix = as_bytes(options["prefix"])
+    def of(cls, owned: OwnedKeys, option: PathOption, path: str) -> Selection:
+        """Returns what --prefix or an owner's option selects. Raises CliError if it cannot be
+        restored."""
+        if owner := next((each for each in owned.owners if each.path_option == option), None):
+            try:
+                prefix, matches = owner.select(path)
+            except ValueError as error:
+                raise bad_args(f"invalid --{option.name} {path!r}; {error}") from None
+            return cls(prefix, owned, matches)
         # The slash also finds a row that is named without its last one.
-        if isinstance(rule := owned.row(prefix + b"/").restore, Excluded):
-            raise CliError(f"cannot restore a key with prefix {options['prefix']!r}: {rule.reason}")
-        return cls(prefix, owned)
+        if isinstance(rule := owned.row(as_bytes(path) + b"/").restore, Excluded):
+            raise CliError(f"cannot restore a key with prefix {path!r}: {rule.reason}")
+        return cls(as_bytes(path), owned)
 
     def contains(self, key: bytes) -> bool:
         """Returns whether a key is selected."""
-        path = self.owned.znodes.keys.path_of(key) if self.subtree else ""
-        return key.startswith(self.prefix) and (
-            not self.subtree or f"{path}/".startswith(f"{self.subtree.rstrip('/')}/")
-        )
+        return key.startswith(self.prefix) and self.matches(key)
 
     def saved_prefixes(self) -> tuple[bytes, ...]:
         """Returns the prefixes to read from the backup."""

@@ -1,17 +1,21 @@
 """How a key from a backup or from another cluster is written into a running cluster.
 
 An API that stores its data as keys has invariants between them, which a plain put would break. It
-therefore supplies a `Rule` for each of its prefixes. A rule performs no I/O of its own: it reads
-and writes through `PendingWrites`, and its writes commit only if what it read is still current.
+therefore declares a `KeyOwner`, which supplies a `Rule` for each of its prefixes. A rule performs
+no I/O of its own: it reads and writes through `PendingWrites`, and its writes commit only if what
+it read is still current.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
+from kvstore.model.instances import Instance
 from kvstore.pb.kv_pb2 import KeyValue
 
+INTERNAL_PREFIX: Final = b"/kvstore/"
 COMMIT_REVISION: Final = 2**62
 """Stands for the revision of the pending writes, which is unknown until they commit."""
 
@@ -121,3 +125,64 @@ class Excluded(Rule):
     def __init__(self, reason: str, *, derived: bool = False) -> None:
         super().__init__(lambda _pending, _copy: reason, derived=derived)
         self.reason = reason
+
+
+AS_IS: Final = Rule()
+LOCAL: Final = Excluded("describes the running cluster")
+
+
+class Row(NamedTuple):
+    """How the keys with a prefix are written."""
+
+    prefix: bytes
+    restore: Rule
+    mirror: Rule
+    scope: bytes = INTERNAL_PREFIX
+    """A restore includes them only if its own prefix starts with this."""
+    companions: tuple[bytes, ...] = ()
+    """The other prefixes that a restore of these keys reads from the backup."""
+
+    @classmethod
+    def of(cls, prefix: bytes, rule: Rule, scope: bytes = INTERNAL_PREFIX) -> Row:
+        """Returns a row that restores and mirrors by the same rule."""
+        return cls(prefix, rule, rule, scope)
+
+
+class PathOption(NamedTuple):
+    """An option of `restore-prefix` that selects keys by the name that their API uses."""
+
+    name: str
+    metavar: str
+    help: str
+    subject: str
+    """What it selects, for messages."""
+
+
+class KeyOwner:
+    """The keys of one extension in one cluster."""
+
+    path_option: ClassVar[PathOption | None] = None
+
+    def __init__(self, prefix: bytes) -> None:
+        """`prefix` is the cluster's value of the extension's `prefix_flag`, if it has one."""
+        self.prefix = prefix
+
+    def rows(self) -> Sequence[Row]:
+        """Returns a row for each of its prefixes."""
+        return ()
+
+    def select(self, path: str) -> tuple[bytes, Callable[[bytes], bool]]:
+        """Returns the prefix that `path_option` selects, and a filter for the keys under it.
+
+        Raises ValueError with the remedy.
+        """
+        return self.prefix + os.fsencode(path.removeprefix("/")), lambda _key: True
+
+    def check_instance(self, pending: PendingWrites, instance: Instance, is_live: bool) -> str:
+        """Returns why a service instance must not be written, or an empty string. It is the one at
+        the destination if `is_live` is true, and otherwise the original."""
+        return ""
+
+    def recognize(self, value: bytes) -> str:
+        """Returns what a value belongs to, if only this extension writes such values."""
+        return ""

@@ -23,7 +23,7 @@ from kvstore import client
 from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
 from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, write
-from kvstore.cli.options import CleanUpCommand
+from kvstore.cli.options import CleanUpCommand, prefix_options
 from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.passwords import split_user
 from kvstore.model.key_copies import Copy, Excluded, PendingWrites
@@ -79,26 +79,8 @@ _BATCH_BYTES: Final = 4 * 1024 * 1024
     type=click.BOOL,
     help="Connect to the destination without TLS.  [default: true]",
 )
-@click.option(
-    "--consul-kv-prefix",
-    metavar="PREFIX",
-    help="The source's --consul-kv-prefix, if it cannot be queried.",
-)
-@click.option(
-    "--zookeeper-prefix",
-    metavar="PREFIX",
-    help="The source's --zookeeper-prefix, if it cannot be queried.",
-)
-@click.option(
-    "--dest-consul-kv-prefix",
-    metavar="PREFIX",
-    help="The destination's --consul-kv-prefix, if it cannot be queried.",
-)
-@click.option(
-    "--dest-zookeeper-prefix",
-    metavar="PREFIX",
-    help="The destination's --zookeeper-prefix, if it cannot be queried.",
-)
+@prefix_options("source")
+@prefix_options("destination", "dest-")
 @click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
 @click.pass_obj
 def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> None:

@@ -9,23 +9,24 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvstore.base.extension import declared
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import CleanUpCommand
+from kvstore.cli.options import CleanUpCommand, enumerated, prefix_options, with_options
 from kvstore.extensions.backups.cli.restore_target import read_backup, target_of, target_options
 from kvstore.extensions.backups.cli.sources import BackupSource, source_options
+from kvstore.model.key_copies import PathOption
 
 if TYPE_CHECKING:
     from kvstore.cli.prefix_restore import Difference
 
 
-_SELECTORS: Final = {
-    "prefix": "keys with prefix",
-    "consul_path": "Consul keys with prefix",
-    "zookeeper_path": "ZooKeeper node",
-}
+_SELECTORS: Final = (
+    PathOption("prefix", "TEXT", "Prefix of the keys to restore.", "keys with prefix"),
+    *filter(None, (owner.path_option for owner in declared("owned_keys"))),
+)
 
 
 @click.command(
@@ -37,10 +38,8 @@ _SELECTORS: Final = {
         "kvstore snapshot restore-prefix backup.db --zookeeper-path=/config",
     ),
 )
-@click.option("--prefix", help="Prefix of the keys to restore.")
-@click.option("--consul-path", metavar="PREFIX", help="Restore this Consul KV prefix instead.")
-@click.option(
-    "--zookeeper-path", metavar="PATH", help="Restore this ZooKeeper node and its subtree instead."
+@with_options(
+    click.option(f"--{each.name}", metavar=each.metavar, help=each.help) for each in _SELECTORS
 )
 @click.option("--dry-run", is_flag=True, help="Show the difference without changing anything.")
 @click.option("--show-values", is_flag=True, help="Also print the current and the saved values.")
@@ -51,16 +50,7 @@ _SELECTORS: Final = {
     is_flag=True,
     help="Also restore, overwrite and delete keys that are attached to an existing lease.",
 )
-@click.option(
-    "--consul-kv-prefix",
-    metavar="PREFIX",
-    help="The cluster's --consul-kv-prefix, if it cannot be queried.",
-)
-@click.option(
-    "--zookeeper-prefix",
-    metavar="PREFIX",
-    help="The cluster's --zookeeper-prefix, if it cannot be queried.",
-)
+@prefix_options("cluster")
 @target_options
 @source_options
 @click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
@@ -76,30 +66,38 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
     decrease.
     """
     with importing_grpc():
+        from kvstore.cli.owned_keys import OwnedKeys
         from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
     from kvstore.server.backups import read_prefix
 
     location = single_argument(args, "snapshot restore-prefix requires exactly one argument")
     session.reject_formats("fields", "protobuf", "table")
     dry_run, target = options["dry_run"], target_of(options)
-    selectors = [name for name in _SELECTORS if options[name] is not None]
-    if len(selectors) != 1:
-        raise bad_args("exactly one of --prefix, --consul-path and --zookeeper-path is required")
+    given = {each: options[each.name.replace("-", "_")] for each in _SELECTORS}
+    selected = [(each, path) for each, path in given.items() if path is not None]
+    names = [f"--{each.name}" for each in _SELECTORS]
+    if len(selected) != 1:
+        raise bad_args(
+            f"exactly one of {enumerated(names)} is required"
+            if names[1:]
+            else "--prefix is required"
+        )
+    selector, path = selected[0]
     if options["prefix"] == "":
         raise bad_args("--prefix is empty; to restore all keys, use `kvstore snapshot restore`")
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
-    selection = Selection.of(session.client, options)
+    selection = Selection.of(OwnedKeys.of(session.client, options), selector, path)
     revision, saved = read_backup(
         BackupSource.of(location, options).preferring(session.client),
         target,
         lambda file: read_prefix(file, selection.saved_prefixes(), target),
     )
     if not any(map(selection.contains, saved)):
+        hint = f". {enumerated(names[1:])} take the names that those APIs use" if names[1:] else ""
         raise CliError(
-            f"the backup has no {_SELECTORS[selectors[0]]} {options[selectors[0]]!r} at revision "
-            f"{revision}; check the name, or choose an earlier point with --to-revision or "
-            "--to-time. --consul-path and --zookeeper-path take the names that those APIs use"
+            f"the backup has no {selector.subject} {path!r} at revision {revision}; check the "
+            f"name, or choose an earlier point with --to-revision or --to-time{hint}"
         )
     kinds = PrefixOptions(*(options[name] for name in PrefixOptions._fields))
     differences = compare(session.client, selection, saved, kinds)

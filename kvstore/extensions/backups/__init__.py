@@ -26,4 +26,5 @@ EXTENSION = Extension(
     requires=("doctor",),
     flags={"Scheduled backups": BACKUP_FLAGS},
     component="component:configure_backups",
+    owned_keys="key_copies:BackupKeyOwner",
 )

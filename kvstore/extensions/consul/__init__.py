@@ -14,4 +14,6 @@ EXTENSION = Extension(
     flags={"Consul API and remote datacenters": CONSUL_FLAGS},
     listeners=("listen-consul",),
     component="component:configure_consul",
+    owned_keys="key_copies:ConsulKeyOwner",
+    prefix_flag="consul-kv-prefix",
 )

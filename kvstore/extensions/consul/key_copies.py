@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore.extensions.consul.check_states import definitions_of
 from kvstore.extensions.consul.model.keys import (
+    EVENTS,
     LOCKS,
     NOTES,
     QUERIES,
@@ -26,13 +27,56 @@ from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.model.services import node_of
 from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.model.instances import Instance
-from kvstore.model.key_copies import Copy, PendingWrites, Rule
-from kvstore.model.names import node_of_key
+from kvstore.model.key_copies import (
+    AS_IS,
+    Copy,
+    Excluded,
+    KeyOwner,
+    PathOption,
+    PendingWrites,
+    Row,
+    Rule,
+)
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IN_USE: Final = "a Consul session depends on it"
 _SEMAPHORE: Final = 0xE0F69A2BAA414DE0
 """The flags of a semaphore's keys. One of them lists the holders, and no session holds it."""
+
+
+class ConsulKeyOwner(KeyOwner):
+    """Consul's key-value store, sessions, events, prepared queries and catalog."""
+
+    path_option = PathOption(
+        "consul-path", "PREFIX", "Restore this Consul KV prefix instead.", "Consul keys with prefix"
+    )
+
+    def rows(self) -> Sequence[Row]:
+        prefix, session = self.prefix, Excluded("belongs to a Consul session")
+        return (
+            Row.of(NOTES, Excluded("written with its Consul key", derived=True)),
+            Row.of(LOCKS, session),
+            Row.of(SESSIONS, session),
+            Row.of(EVENTS, Excluded("a Consul event would be delivered again")),
+            Row.of(QUERIES, Rule(check_query)),
+            Row.of(NODES_PREFIX, Rule(check_node)),
+            Row(
+                CONSUL_CATALOG_PREFIX + b"ttl/",
+                Excluded("only the service can renew its TTL check"),
+                AS_IS,
+            ),
+            Row(
+                prefix,
+                ConsulKeys(prefix),
+                ConsulKeys(prefix, with_locked=True),
+                b"",
+                (NOTES, LOCKS),
+            ),
+        )
+
+    def check_instance(self, pending: PendingWrites, instance: Instance, is_live: bool) -> str:
+        return check_service(pending, instance) if is_live else ""
 
 
 class ConsulKeys(Rule):

@@ -54,4 +54,5 @@ EXTENSION = Extension(
             "Services",
         ),
     },
+    owned_keys="key_copies:MeshKeyOwner",
 )

@@ -22,4 +22,6 @@ EXTENSION = Extension(
             "Tools",
         )
     },
+    owned_keys="key_copies:ZooKeeperKeyOwner",
+    prefix_flag="zookeeper-prefix",
 )

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.base.async_import import load
+from kvstore.base.extension import prefix_flags
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
 from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
@@ -38,11 +39,12 @@ def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | Non
         not prefix.endswith("/"),
         f"{origin('zookeeper-prefix')} is {prefix!r:.100}, but must end with a slash",
     )
-    for other in ("/kvstore/", settings.text("consul-kv-prefix")):
+    others = (settings.text(name) for name in prefix_flags() if name != "zookeeper-prefix")
+    for other in ("/kvstore/", *others):
         reject_if(
             prefix.startswith(other) or other.startswith(prefix),
             f"{origin('zookeeper-prefix')} is {prefix!r:.100}, which overlaps {other!r:.100}; "
-            "choose a prefix that neither kvstore nor the Consul API uses, such as /zookeeper/",
+            "choose a prefix that neither kvstore nor another API uses, such as /zookeeper/",
         )
     path = settings.text("zookeeper-services-path")
     reject_if(

@@ -12,8 +12,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from typing import Final
 
-from kvstore.model.key_copies import COMMIT_REVISION, Copy, PendingWrites, Rule
+from kvstore.model.instances import Instance
+from kvstore.model.key_copies import (
+    COMMIT_REVISION,
+    Copy,
+    Excluded,
+    KeyOwner,
+    PathOption,
+    PendingWrites,
+    Row,
+    Rule,
+)
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.znodes import PUBLISHED_ACL, PUBLISHED_VERSION
 from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, depth_of, parent_of
@@ -31,6 +42,42 @@ from kvstore.store.statemachine.znodes.records import (
 )
 
 _Get = Callable[[bytes], KeyValue | None]
+_SESSION: Final = "belongs to a ZooKeeper session"
+
+
+class ZooKeeperKeyOwner(KeyOwner):
+    """ZooKeeper's tree and sessions."""
+
+    path_option = PathOption(
+        "zookeeper-path",
+        "PATH",
+        "Restore this ZooKeeper node and its subtree instead.",
+        "ZooKeeper node",
+    )
+
+    def rows(self) -> Sequence[Row]:
+        znodes = Znodes(self.prefix)
+        tree, with_node = znodes.keys, Excluded("written with its ZooKeeper node", derived=True)
+        return (
+            Row(tree.nodes, znodes, znodes, b"", (tree.nodes, tree.counters("/"))),
+            Row(tree.counters("/"), with_node, Sequences(znodes), b""),
+            Row.of(tree.expiring + b"/", with_node, b""),
+            Row.of(tree.sessions, Excluded(_SESSION), b""),
+            Row.of(tree.ephemerals, Excluded(_SESSION, derived=True), b""),
+            Row.of(tree.owners, Excluded(_SESSION, derived=True), b""),
+        )
+
+    def select(self, path: str) -> tuple[bytes, Callable[[bytes], bool]]:
+        tree, path = Keys(self.prefix), path[:1] + path[1:].removesuffix("/")
+        if tree.path_of(tree.node(path)) is None:
+            raise ValueError("use a path such as /config")
+        return tree.nodes, lambda key: f"{tree.path_of(key)}/".startswith(f"{path.rstrip('/')}/")
+
+    def check_instance(self, pending: PendingWrites, instance: Instance, is_live: bool) -> str:
+        return "registered from a ZooKeeper node" if "zookeeper_tree" in instance.extra else ""
+
+    def recognize(self, value: bytes) -> str:
+        return "a ZooKeeper tree" if is_tree_value(value) else ""
 
 
 class Znodes(Rule):

@@ -6,10 +6,16 @@ import ast
 import importlib
 import re
 from collections.abc import Iterator
+from unittest.mock import Mock
 
+import pytest
+
+from kvstore.base.extension import prefix_flags
 from kvstore.cli import owned_keys
 from kvstore.cli.owned_keys import OwnedKeys
-from kvstore.server import registry_flags
+from kvstore.model.key_copies import Copy, PendingWrites
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.server.flags import FLAGS
 from kvstore.store.statemachine.znodes.paths import Keys
 from tests.support.builds import ROOT
 
@@ -54,9 +60,26 @@ def test_every_zookeeper_prefix_has_a_row() -> None:
 
 
 def test_every_flag_that_moves_keys_is_known() -> None:
-    groups = (each for name, each in vars(registry_flags).items() if name.endswith("FLAGS"))
-    flags = {flag.name: flag.default_value for group in groups for flag in group}
-    assert {name: flags[name] for name in flags if name.endswith("-prefix")} == owned_keys._FLAGS
+    """A command also recognizes by this suffix the flags of extensions that it lacks."""
+    assert {it.name: it.default for it in FLAGS if it.name.endswith("-prefix")} == prefix_flags()
+
+
+def test_keys_of_a_missing_extension_are_never_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(owned_keys, "installed", tuple)
+    monkeypatch.setattr(owned_keys, "prefix_flags", dict)
+    cluster = Mock(**{"call.return_value.flags": {**prefix_flags(), "name": "app/"}})
+    owned = OwnedKeys.of(cluster, {})
+    pending = PendingWrites(lambda _keys, _prefix: (), ())
+
+    def is_written(key: bytes) -> set[bool]:
+        row, original = owned.row(key), KeyValue(key=key, value=b"1")
+        copies = (Copy(key, original, it, key, it, pending.get) for it in (row.restore, row.mirror))
+        return {not copy.rule.skip_reason(pending, copy) for copy in copies}
+
+    prefixes = [row.prefix for owner in OWNED.owners for row in owner.rows()]
+    assert {b"/consul/kv/", b"/zookeeper/nodes/", b"/kvstore/gateway/clients/"} < set(prefixes)
+    assert [each for each in prefixes if is_written(each + b"a") != {False}] == []
+    assert is_written(b"app/a") == is_written(b"/kvstore/namespaces/a") == {True}
 
 
 def test_no_row_hides_another() -> None:
