@@ -1,15 +1,25 @@
-"""The parts of an audit event, and their JSON encoding."""
+"""Audit events, and the rules by which an API describes its requests.
+
+The core and the extensions report events to an `AuditSink`, if the member has one. For the details
+of HTTP requests, see `audit_notes`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from json.encoder import encode_basestring_ascii
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore import errors
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.audit.settings import DENIED
 
+CHANGE: Final = "change"
+LOGIN: Final = "login"
+READ: Final = "read"
+"""A read of a secret or of a whole snapshot. Other reads are recorded only if denied."""
+DENIED: Final = "denied"
+"""Both a kind of event and a result."""
 OK: Final = "ok"
 FAILED: Final = "failed"
 UNKNOWN: Final = "unknown"
@@ -19,8 +29,6 @@ Actor = tuple[str, str, str, str]
 Fields = dict[str, Any]
 """What an event concerns: names and numbers, never stored values or credentials."""
 
-_TEXT_MAX: Final = 2048
-_ITEMS_MAX: Final = 256
 _DENIAL_CODES: Final = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _DENIAL_MESSAGES: Final = (
     errors.AUTH_FAILED.message,
@@ -33,6 +41,16 @@ _DENIAL_MESSAGES: Final = (
 _FIXED_MESSAGES: Final = frozenset(
     each.message for each in vars(errors).values() if isinstance(each, EtcdError)
 )
+
+
+class AuditSink(Protocol):
+    """Receives a member's audit events, on the event loop."""
+
+    def record(self, kind: str, actor: Actor, operation: str, result: str, fields: Fields) -> None:
+        """Records an event, unless a filter omits it. Never blocks."""
+
+    def close(self) -> None:
+        """Writes the remaining events. Blocks for a limited time."""
 
 
 def is_denial(error: EtcdError) -> bool:
@@ -54,45 +72,100 @@ def error_text(error: EtcdError) -> str:
     return error.message if error.message in _FIXED_MESSAGES else error.code.name
 
 
-def encode_fields(fields: Fields) -> str:
-    """Returns the fields as JSON members in ASCII, each with a leading comma."""
-    text = ""
-    for name, value in fields.items():
-        if type(value) is int:
-            text += f',"{name}":{value}'
-        elif type(value) is list and len(value) > _ITEMS_MAX:
-            omitted = len(value) - _ITEMS_MAX
-            text += f',"{name}":{_encode(value[:_ITEMS_MAX])},"{name}_omitted":{omitted}'
-        else:
-            text += f',"{name}":{_encode(value)}'
-    return text
+# ---- rules --------------------------------------------------------------------------------------
+# Only the fields that a rule lists reach the log. Free text, tags, metadata values and the targets
+# of health checks are never listed, because they can contain secrets.
 
 
-def encode_key(key: bytes) -> str:
-    """Returns a key as a JSON string. Bytes that are not UTF-8 become escape sequences."""
-    if len(key) > _TEXT_MAX:
-        key = key[:_TEXT_MAX] + "…".encode()
-    return encode_basestring_ascii(key.decode("utf-8", "backslashreplace"))
+Describe = Callable[[Any, Any], Fields]
 
 
-def encode_keys(keys: Sequence[bytes]) -> Iterable[str]:
-    """Like `encode_key` for each key, but faster for typical keys."""
-    if max(map(len, keys)) <= _TEXT_MAX and b"".join(keys).isascii():
-        return map(encode_basestring_ascii, map(bytes.decode, keys))
-    return map(encode_key, keys)
+class AuditRule(NamedTuple):
+    """How to record one RPC."""
+
+    kind: str | None
+    """None for reads and heartbeats, which are recorded only if they are denied."""
+    describe: Describe
+    """Takes the request, and the response or None."""
+    applies: Callable[[Any], bool] | None = None
+    """For an RPC that can also be a read: returns whether a request is of this kind."""
+    api: str = "grpc"
 
 
-def _encode(value: Any) -> str:
-    if type(value) is bytes:
-        return encode_key(value)
-    if isinstance(value, str):
-        return encode_basestring_ascii(
-            value if len(value) <= _TEXT_MAX else value[:_TEXT_MAX] + "…"
-        )
-    if isinstance(value, list):
-        return f"[{','.join(map(_encode, value))}]"
-    if isinstance(value, dict):
-        return f"{{{encode_fields(value)[1:]}}}"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return str(int(value))
+class AuditRules(NamedTuple):
+    """What to record about the requests of one extension."""
+
+    rpcs: Mapping[str, AuditRule] = MappingProxyType({})
+    """By path. An RPC that is not listed counts as a change."""
+    routes: Mapping[str, str] = MappingProxyType({})
+    """The fields of HTTP requests, by a pattern for "METHOD PATH". A field is `name=SOURCE,...` for
+    the first value, or `name[]=SOURCE,...` for all. A source is a path in the body, `?parameter`,
+    or `?` for the names of the parameters."""
+    secret_paths: tuple[str, ...] = ()
+    """Patterns for the part of a path after which a credential follows, on any port."""
+
+
+INSTANCE_FIELDS: Final = "address=address ports[]=ports.* weight=weight reported=reported ttl=ttl_s"
+"""The fields of a route whose body is a service instance."""
+
+
+def names_of(messages: Any) -> list[str]:
+    return [each.name for each in messages]
+
+
+def set_fields(message: Any, omit: str = "") -> Fields:
+    """Copies the fields that are set. Only for messages that hold nothing but names and numbers."""
+
+    def convert(field: Any, value: Any) -> Any:
+        if field.enum_type is not None:
+            return getattr(field.enum_type.values_by_number.get(value), "name", value)
+        return value if field.message_type is None else set_fields(value)
+
+    return {
+        field.name: [convert(field, each) for each in value]
+        if field.is_repeated
+        else convert(field, value)
+        for field, value in message.ListFields()
+        if field.name not in omit.split()
+    }
+
+
+def listed(request: str = "", response: str = "", **formats: Callable[[Any], Any]) -> Describe:
+    """Returns a function that copies the non-empty listed fields, each `name` or `name=path`.
+
+    `formats` converts the values of some, by name.
+    """
+    getters = [
+        (side, name, attrgetter(path or name), formats.get(name))
+        for side, items in enumerate((request, response))
+        for name, _, path in (item.partition("=") for item in items.split())
+    ]
+
+    def describe(*messages: Any) -> Fields:
+        fields: Fields = {}
+        for side, name, get, convert in getters:
+            if messages[side] is not None and (value := get(messages[side])):
+                fields[name] = value if convert is None else convert(value)
+        return fields
+
+    return describe
+
+
+def change(request: str = "", response: str = "", **formats: Callable[[Any], Any]) -> AuditRule:
+    """Returns the rule of an RPC that changes something. The arguments are those of `listed`."""
+    return AuditRule(CHANGE, listed(request, response, **formats))
+
+
+def read(request: str = "", **formats: Callable[[Any], Any]) -> AuditRule:
+    """Returns the rule of an RPC that is recorded only if it is denied."""
+    return AuditRule(None, listed(request, **formats))
+
+
+def is_real_run(request: Any) -> bool:
+    return not request.dry_run
+
+
+def service_rules(name: str, reads: str = "", **rules: AuditRule) -> dict[str, AuditRule]:
+    """`reads` lists the methods that change nothing and have no fields to record."""
+    rules |= dict.fromkeys(reads.split(), read())
+    return {f"/{name}/{method}": rule for method, rule in rules.items()}

@@ -52,6 +52,8 @@ class Extension(NamedTuple):
     """For each of its gRPC services, the methods under each `AccessRule`."""
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
+    audit_rules: str = ""
+    """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
 
     owned_keys: str = ""
     """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""

@@ -14,12 +14,21 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from kvstore.base.audit_events import FAILED, OK, UNKNOWN, Fields, error_text, result_of
+from kvstore.base.audit_events import (
+    CHANGE,
+    DENIED,
+    FAILED,
+    OK,
+    UNKNOWN,
+    AuditRules,
+    Fields,
+    error_text,
+    result_of,
+)
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
+from kvstore.base.extension import declared
 from kvstore.extensions.audit.log import AuditLog
-from kvstore.extensions.audit.rpcs import actor_of
-from kvstore.extensions.audit.settings import CHANGE, DENIED
-from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc.authentication import Authenticator, actor_of
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.cross_origin import READ_METHODS
 from kvstore.frontends.http.fast_path import exchange_of
@@ -27,8 +36,15 @@ from kvstore.frontends.http.server import PORT
 from kvstore.registry.authorization import PRINCIPAL
 
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST)
-_ACL_PATH: Final = re.compile(r"(/v1/+acl/+[^/]*/).+", re.DOTALL)
-"""Consul's legacy ACL endpoints have a token in the path, even if sent to the wrong port."""
+_RULES: Final[list[AuditRules]] = declared("audit_rules")
+_PATTERNS: Final = [
+    (re.compile(pattern, re.DOTALL), fields.split())
+    for rules in _RULES
+    for pattern, fields in rules.routes.items()
+]
+_SECRET_PATHS: Final = [
+    re.compile(f"({pattern}).+", re.DOTALL) for rules in _RULES for pattern in rules.secret_paths
+]
 
 
 def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
@@ -39,7 +55,9 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
         api = request.app[PORT]
         peer = "" if request.transport is None else peer_name(request.transport)
         # The query string is omitted, because it can contain tokens and values.
-        path = _ACL_PATH.sub(r"\1…", request.path)
+        path = request.path
+        for pattern in _SECRET_PATHS:
+            path = pattern.sub(r"\1…", path)
         kind = None if request.method in READ_METHODS else CHANGE
         event = AuditedRequest(api, peer, f"{request.method} {path}", kind)
         CURRENT.set(event)
@@ -96,49 +114,8 @@ def _result(event: AuditedRequest, status: int) -> str:
     return OK if status < HTTPStatus.MULTIPLE_CHOICES else FAILED
 
 
-# ---- http rules ---------------------------------------------------------------------------------
-# What the audit log records from the query string and the body of an HTTP request.
-#
-# Only the fields that are listed here reach the log. Free text, tags, metadata values and the
-# targets of health checks are never listed, because they can contain secrets.
-
-
-_INSTANCE: Final = "address=address ports[]=ports.* weight=weight reported=reported ttl=ttl_s"
-_RULES: Final[Mapping[str, str]] = {
-    r"\w+ /v1/.*": "datacenter=?dc",
-    "PUT /v1/agent/(maintenance|service/maintenance/.*)": "enable=?enable",
-    "PUT /v1/agent/service/register": (
-        "address=Address ports[]=Port weight=Weights.Passing checks[]=Check.CheckID,Checks.CheckID"
-        " check_statuses[]=Check.Status,Checks.Status replace_checks=?replace-existing-checks"
-    ),
-    "PUT /v1/agent/check/register": "check=ID,CheckID,Name check_status=Status ttl=TTL",
-    "PUT /v1/agent/check/update/.*": "check_status=Status",
-    "PUT /v1/catalog/register": (
-        "datacenter=Datacenter node=Node node_address=Address address=Service.Address"
-        " ports[]=Service.Port weight=Service.Weights.Passing"
-        " checks[]=Checks.CheckID,Check.CheckID,Checks.Name,Check.Name"
-        " check_statuses[]=Checks.Status,Check.Status"
-    ),
-    "PUT /v1/catalog/deregister": (
-        "datacenter=Datacenter node=Node service_id=ServiceID check=CheckID"
-    ),
-    "PUT /v1/session/create": "name=Name behavior=Behavior ttl=TTL",
-    "(POST|PUT) /v1/query(/.*)?": "name=Name target_service=Service.Service",
-    "PUT /v1/event/fire/.*": "node_filter=?node service_filter=?service tag_filter=?tag",
-    "POST /eureka(/v2)?/apps/[^/]+/?": _INSTANCE,
-    "PUT /eureka/.*/status/?": "override=?value",
-    "DELETE /eureka/.*/status/?": "reported=?value",
-    "PUT /eureka/.*/metadata/?": "metadata[]=?",
-    "POST /api/v1/services/.*/instances": f"{_INSTANCE} persistent=lasting",
-    "POST /api/v1/services/.*/status": "override=status reported=reported",
-}
-"""By method and path. A field is `name=SOURCE,...` for the first value, or `name[]=SOURCE,...` for
-all. A source is a path in the body, `?parameter`, or `?` for the names of the parameters."""
-_PATTERNS: Final = [(re.compile(each, re.DOTALL), spec.split()) for each, spec in _RULES.items()]
-
-
 def describe(operation: str, query: Mapping[str, str], body: object) -> Fields:
-    """Returns the listed fields that a request has."""
+    """Returns the fields of a request that the extensions' rules list."""
     fields: Fields = {}
     operation = re.sub("/{2,}", "/", operation)  # Eureka ignores empty segments
     for pattern, items in _PATTERNS:

@@ -7,16 +7,17 @@ import logging
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Final
+from json.encoder import encode_basestring_ascii
+from typing import Any, Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.audit_events import FAILED, Actor, Fields, encode_fields
+from kvstore.base.audit_events import CHANGE, DENIED, FAILED, LOGIN, Actor, Fields
 from kvstore.extensions.audit.file import AuditFile
-from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN, AuditSettings
+from kvstore.extensions.audit.settings import AuditSettings
 from kvstore.model.names import SERVICES_PREFIX
 
 _LOG = logging.getLogger(__name__)
@@ -335,3 +336,54 @@ class AuditWriter:
             self.written_bytes += len(self._batch)
             self.written_lines += self._batch.count(b"\n")
             self._batch = b""
+
+
+# ---- encoding -----------------------------------------------------------------------------------
+
+
+_TEXT_MAX: Final = 2048
+_ITEMS_MAX: Final = 256
+
+
+def encode_fields(fields: Fields) -> str:
+    """Returns the fields as JSON members in ASCII, each with a leading comma."""
+    text = ""
+    for name, value in fields.items():
+        if type(value) is int:
+            text += f',"{name}":{value}'
+        elif type(value) is list and len(value) > _ITEMS_MAX:
+            omitted = len(value) - _ITEMS_MAX
+            text += f',"{name}":{_encode(value[:_ITEMS_MAX])},"{name}_omitted":{omitted}'
+        else:
+            text += f',"{name}":{_encode(value)}'
+    return text
+
+
+def encode_key(key: bytes) -> str:
+    """Returns a key as a JSON string. Bytes that are not UTF-8 become escape sequences."""
+    if len(key) > _TEXT_MAX:
+        key = key[:_TEXT_MAX] + "…".encode()
+    return encode_basestring_ascii(key.decode("utf-8", "backslashreplace"))
+
+
+def encode_keys(keys: Sequence[bytes]) -> Iterable[str]:
+    """Like `encode_key` for each key, but faster for typical keys."""
+    if max(map(len, keys)) <= _TEXT_MAX and b"".join(keys).isascii():
+        return map(encode_basestring_ascii, map(bytes.decode, keys))
+    return map(encode_key, keys)
+
+
+def _encode(value: Any) -> str:
+    if type(value) is bytes:
+        return encode_key(value)
+    if isinstance(value, str):
+        return encode_basestring_ascii(
+            value if len(value) <= _TEXT_MAX else value[:_TEXT_MAX] + "…"
+        )
+    if isinstance(value, list):
+        return f"[{','.join(map(_encode, value))}]"
+    if isinstance(value, dict):
+        return f"{{{encode_fields(value)[1:]}}}"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    return str(int(value))

@@ -1,4 +1,4 @@
-"""What the audit log records about each RPC.
+"""What the audit log records about each RPC of the core. Extensions declare their own rules.
 
 Only the fields that are listed here reach the log. An RPC that is not listed counts as a change.
 """
@@ -6,55 +6,28 @@ Only the fields that are listed here reach the log. An RPC that is not listed co
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, Final
 
-from kvstore.base.audit_events import Fields
-from kvstore.extensions.audit.settings import CHANGE, LOGIN, READ
-from kvstore.extensions.zookeeper.audited_paths import acl_entries, without_secrets
-from kvstore.pb import auth_pb2, authorization_pb2, registry_pb2, rpc_pb2  # noqa: F401 - for message_types
-
-_Describe = Callable[[Any, Any], Fields]
-
-
-class AuditRule(NamedTuple):
-    """How to record one RPC."""
-
-    kind: str | None
-    """None for reads and heartbeats, which are recorded only if they are denied."""
-    describe: _Describe
-    """Takes the request, and the response or None."""
-    applies: Callable[[Any], bool] | None = None
-    """For an RPC that can also be a read: returns whether a request is of this kind."""
+from kvstore.base.audit_events import (
+    CHANGE,
+    LOGIN,
+    READ,
+    AuditRule,
+    Fields,
+    change,
+    listed,
+    names_of,
+    read,
+    service_rules,
+    set_fields,
+)
+from kvstore.base.extension import declared
+from kvstore.pb import auth_pb2, registry_pb2, rpc_pb2
 
 
 def _hex(number: int) -> str:
     return f"{number:x}"
-
-
-def _resources(names: Any) -> list[str]:
-    return [f"{each.kind}/{each.namespace}/{each.name}" for each in names]
-
-
-def _names(messages: Any) -> list[str]:
-    return [each.name for each in messages]
-
-
-def _settings(message: Any, omit: str = "") -> Fields:
-    """Copies the fields that are set. Only for messages that hold nothing but names and numbers."""
-
-    def convert(field: Any, value: Any) -> Any:
-        if field.enum_type is not None:
-            return getattr(field.enum_type.values_by_number.get(value), "name", value)
-        return value if field.message_type is None else _settings(value)
-
-    return {
-        field.name: [convert(field, each) for each in value]
-        if field.is_repeated
-        else convert(field, value)
-        for field, value in message.ListFields()
-        if field.name not in omit.split()
-    }
 
 
 def _status(number: int) -> str:
@@ -65,51 +38,16 @@ _FORMATS: Final[dict[str, Callable[[Any], Any]]] = {
     "lease": _hex,
     "member_id": _hex,
     "peer_urls": list,
-    "resources": _resources,
-    "files": _names,
-    "plans": _names,
-    "clients": _names,
-    "nodes": lambda nodes: [without_secrets(each.path) for each in nodes],
-    "acls": lambda nodes: [",".join(acl_entries(each.acl)) for each in nodes],
     "ports": lambda ports: [each.number for each in ports],
-    "checks": _names,
+    "checks": names_of,
     "reported": _status,
     "override": _status,
     "check_status": _status,
-    "imported": bool,
-    "settings": _settings,
-    "limits": _settings,
-    "plan_limits": lambda plans: [_settings(each) for each in plans],
-    "client_plans": lambda clients: [each.plan for each in clients],
-    "client_outcomes": lambda clients: [_settings(each) for each in clients],
-    "outcomes": lambda results: [_settings(each, "reason children") for each in results],
+    "settings": set_fields,
 }
-
-
-def _fields(request: str = "", response: str = "") -> _Describe:
-    """Returns a function that copies the non-empty listed fields, each `name` or `name=path`."""
-    getters = [
-        (side, name, attrgetter(path or name), _FORMATS.get(name))
-        for side, items in enumerate((request, response))
-        for name, _, path in (item.partition("=") for item in items.split())
-    ]
-
-    def describe(*messages: Any) -> Fields:
-        fields: Fields = {}
-        for side, name, get, convert in getters:
-            if messages[side] is not None and (value := get(messages[side])):
-                fields[name] = value if convert is None else convert(value)
-        return fields
-
-    return describe
-
-
-def _change(request: str = "", response: str = "") -> AuditRule:
-    return AuditRule(CHANGE, _fields(request, response))
-
-
-def _read(request: str = "") -> AuditRule:
-    return AuditRule(None, _fields(request))
+_fields: Final = partial(listed, **_FORMATS)
+_change: Final = partial(change, **_FORMATS)
+_read: Final = partial(read, **_FORMATS)
 
 
 def _txn_operations(request: Any, response: Any) -> Iterator[Fields]:
@@ -173,34 +111,6 @@ def _downgrade(request: Any, _response: Any) -> Fields:
     return {"action": action, "version": request.version}
 
 
-def _mesh_apply(request: Any, response: Any) -> Fields:
-    fields = {"files": _names(request.files)}
-    if response is None:
-        return fields
-    resources = _resources(each.document for each in response.documents)
-    outcomes = [
-        {**_settings(each, "document changes"), "fields": [part.field for part in each.changes]}
-        for each in response.documents
-    ]
-    return {**fields, "resources": resources, "outcomes": outcomes, "succeeded": response.accepted}
-
-
-def _mesh_delete(request: Any, response: Any) -> Fields:
-    if response is None:
-        return {"files": _names(request.files), "resources": _resources(request.documents)}
-    return {"resources": _resources(response.deleted), "succeeded": response.accepted}
-
-
-def _is_real_run(request: Any) -> bool:
-    return not request.dry_run
-
-
-def _service(name: str, reads: str = "", **rules: AuditRule) -> dict[str, AuditRule]:
-    """`reads` lists the methods that change nothing and have no fields to record."""
-    rules |= dict.fromkeys(reads.split(), _read())
-    return {f"/{name}/{method}": rule for method, rule in rules.items()}
-
-
 _RANGE: Final = _fields("key range_end")
 _PUT_FIELDS: Final = "key lease ignore_value ignore_lease"
 _PUT: Final = _fields(_PUT_FIELDS)
@@ -216,7 +126,7 @@ _STATUS: Final = "reported override release check=check.name check_status=check.
 
 DEFAULT_RULE: Final = _change()
 AUDIT_RULES: Final[dict[str, AuditRule]] = {
-    **_service(
+    **service_rules(
         "etcdserverpb.KV",
         Range=_read("key range_end"),
         RangeStream=_read("key range_end"),
@@ -225,15 +135,15 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         Txn=AuditRule(CHANGE, _txn, _txn_writes),
         Compact=_change("compact_revision=revision"),
     ),
-    **_service("etcdserverpb.Watch", "Watch"),
-    **_service(
+    **service_rules("etcdserverpb.Watch", "Watch"),
+    **service_rules(
         "etcdserverpb.Lease",
         "LeaseKeepAlive LeaseLeases",
         LeaseGrant=_change("lease=ID ttl=TTL", "lease=ID"),
         LeaseRevoke=_change("lease=ID", _REVISION),
         LeaseTimeToLive=_read("lease=ID"),
     ),
-    **_service(
+    **service_rules(
         "etcdserverpb.Cluster",
         "MemberList",
         MemberAdd=_change("peer_urls=peerURLs learner=isLearner", "member_id=member.ID"),
@@ -241,7 +151,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         MemberUpdate=_change("member_id=ID peer_urls=peerURLs"),
         MemberPromote=_change("member_id=ID"),
     ),
-    **_service(
+    **service_rules(
         "etcdserverpb.Maintenance",
         "Hash HashKV Status",
         Alarm=AuditRule(CHANGE, _alarm, lambda request: request.action != request.GET),
@@ -250,7 +160,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         MoveLeader=_change("member_id=targetID"),
         Snapshot=AuditRule(READ, _fields()),
     ),
-    **_service(
+    **service_rules(
         "etcdserverpb.Auth",
         "AuthStatus UserList RoleList",
         Authenticate=AuditRule(LOGIN, _fields()),
@@ -268,27 +178,21 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         RoleGrantPermission=AuditRule(CHANGE, _grant),
         RoleRevokePermission=_change("role key range_end"),
     ),
-    **_service(
+    **service_rules(
         "kvstore.auth.v1.Tokens",
         "List",
         Create=_change("name target_user=user"),
         Revoke=_change("name"),
     ),
-    **_service(
+    **service_rules(
         "kvstore.secrets.v1.Secrets",
         "List",
         Put=_change("name"),
         Get=AuditRule(READ, _fields("name")),
         Reseal=_change("", "resealed"),
     ),
-    **_service(
-        "kvstore.identity.v1.Identity",
-        "Authorities",
-        Sign=_change("namespace service"),
-        Rotate=_change("imported=certificates overlap_ms", "signer"),
-    ),
-    **_service("v3lockpb.Lock", Lock=_change("key=name lease", "key"), Unlock=_change("key")),
-    **_service(
+    **service_rules("v3lockpb.Lock", Lock=_change("key=name lease", "key"), Unlock=_change("key")),
+    **service_rules(
         "v3electionpb.Election",
         Campaign=_change("key=name lease", "key=leader.key"),
         Proclaim=_change("key=leader.key"),
@@ -296,7 +200,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         Leader=_read("key=name"),
         Observe=_read("key=name"),
     ),
-    **_service(
+    **service_rules(
         "kvstore.registry.v1.Registry",
         "Heartbeat HeartbeatStream ListNamespaces",
         Register=_change(f"{_REGISTERED} {_ATTRIBUTES}", f"{_REGISTERED} created {_REVISION}"),
@@ -311,48 +215,8 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         **dict.fromkeys(("GetInstances", "GetSettings", "Watch", "Ack"), _read(_SERVICE)),
         **dict.fromkeys(("Explain", "History"), _read(_INSTANCE)),
     ),
-    **_service(
-        "kvstore.mesh.v1.Mesh",
-        Apply=AuditRule(CHANGE, _mesh_apply, _is_real_run),
-        Delete=AuditRule(CHANGE, _mesh_delete),
-        Get=_read("namespace name"),
-        Lint=_read("namespace"),
-        Explain=_read("namespace service"),
-        Follow=_read("namespace service"),
-    ),
-    **_service(
-        "kvstore.gateway.v1.Gateway",
-        "ListPlans ListKeys",
-        SetPlan=_change("plan=plan.name limits=plan"),
-        PutPlan=_change("plan=plan.name limits=plan"),
-        DeletePlan=_change("plan=name"),
-        CreateKey=_change("client plan"),
-        ImportKey=_change("client plan"),
-        ChangePlan=_change("client plan"),
-        RotateKey=_change("client overlap_ms"),
-        RevokeKey=_change("client"),
-        Apply=AuditRule(
-            CHANGE,
-            _fields(
-                "plans clients plan_limits=plans client_plans=clients", "client_outcomes=clients"
-            ),
-            _is_real_run,
-        ),
-        GetUsage=_read("client"),
-    ),
-    **_service("kvstore.diagnostics.v1.Diagnostics", "Report"),
-    **_service(
-        "kvstore.zookeeper.v1.ZooKeeper",
-        ImportNodes=AuditRule(
-            CHANGE, _fields("nodes acls=nodes overwrite", "outcomes=results"), _is_real_run
-        ),
-    ),
-    **_service("grpc.health.v1.Health", "Check Watch"),
-    **_service("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),
-    **_service("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
-    **_service("envoy.service.auth.v3.Authorization", "Check"),
-    **_service(
-        "envoy.service.discovery.v3.AggregatedDiscoveryService",
-        "StreamAggregatedResources DeltaAggregatedResources",
-    ),
+    **service_rules("grpc.health.v1.Health", "Check Watch"),
+    **service_rules("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),
+    **service_rules("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
+    **{path: rule for each in declared("audit_rules") for path, rule in each.rpcs.items()},
 }

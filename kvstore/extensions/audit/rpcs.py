@@ -19,20 +19,20 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 
 from kvstore.base.audit_events import (
+    CHANGE,
+    DENIED,
+    LOGIN,
     OK,
-    Actor,
     Fields,
-    encode_keys,
     error_text,
     is_denial,
     result_of,
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import EtcdError, detach
-from kvstore.extensions.audit.log import AuditLog
+from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
-from kvstore.extensions.audit.settings import CHANGE, DENIED, LOGIN
-from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, actor_of
 from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.call import (
     BidiMethod,
@@ -48,25 +48,11 @@ from kvstore.frontends.grpc.call import (
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.store.node.users import AuthMethod, Principal
+from kvstore.store.node.users import Principal
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
-_AUTH_METHODS: Final = {
-    AuthMethod.MEMBER: "member",
-    AuthMethod.CERTIFICATE: "certificate",
-    AuthMethod.LOGIN: "password",
-    AuthMethod.SIGNED: "jwt",
-    AuthMethod.TOKEN: "token",
-}
-
-
-def actor_of(api: str, peer: str, principal: Principal | None) -> Actor:
-    """Describes a client for the audit log."""
-    if principal is None:
-        return api, peer, "", "none"
-    return api, peer, principal.user, _AUTH_METHODS[principal.method]
 
 
 def install_auditing(table: MethodTable, authenticator: Authenticator, log: AuditLog) -> None:
@@ -99,8 +85,8 @@ class _MethodAuditor:
 
     def __init__(self, method: Method, authenticator: Authenticator, log: AuditLog) -> None:
         self._operation = f"{method.service.rpartition('.')[2]}/{method.name}"
-        self._api = "xds" if method.service.startswith("envoy.service.discovery.") else "grpc"
         rule = AUDIT_RULES.get(method.path, DEFAULT_RULE)
+        self._api = rule.api
         self._kind: str | None = rule.kind
         self._describe: Callable[[Any, Any], Fields] = rule.describe
         self._applies: Callable[[Any], bool] | None = rule.applies

@@ -5,12 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-CHANGE: Final = "change"
-LOGIN: Final = "login"
-READ: Final = "read"
-"""A read of a secret or of a whole snapshot. Other reads are recorded only if denied."""
-DENIED: Final = "denied"
-"""Both a kind of event and a result."""
+from kvstore.base.audit_events import CHANGE, DENIED, LOGIN, READ
+
 KINDS: Final = (CHANGE, LOGIN, READ, DENIED)
 
 

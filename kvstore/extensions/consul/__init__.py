@@ -16,4 +16,5 @@ EXTENSION = Extension(
     component="component:configure_consul",
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
+    audit_rules="audit_rules:AUDIT_RULES",
 )

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
+from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import EtcdError
-from kvstore.extensions.audit.settings import READ
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.node_keys import NodeKeys

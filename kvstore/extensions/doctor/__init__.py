@@ -16,4 +16,5 @@ EXTENSION = Extension(
             f"{__name__}.command", "doctor", "Examine a cluster and suggest remedies.", "Cluster"
         )
     },
+    audit_rules="service:AUDIT_RULES",
 )

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvstore import __version__
+from kvstore.base.audit_events import AuditRules, service_rules
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call, MethodTable
@@ -19,6 +20,7 @@ from kvstore.pb import diagnostics_pb2 as pb
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
 
+AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000
 _LISTED: Final = 10
 

@@ -12,4 +12,5 @@ EXTENSION = Extension(
     flags={"Eureka API": EUREKA_FLAGS},
     listeners=("listen-eureka",),
     component="component:configure_eureka",
+    audit_rules="component:AUDIT_RULES",
 )

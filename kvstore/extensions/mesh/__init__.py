@@ -55,4 +55,5 @@ EXTENSION = Extension(
         ),
     },
     owned_keys="key_copies:MeshKeyOwner",
+    audit_rules="audit_rules:AUDIT_RULES",
 )

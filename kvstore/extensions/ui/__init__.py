@@ -10,4 +10,5 @@ EXTENSION = Extension(
     __name__,
     requires=("backups",),
     routes="mount:WebUiMount",
+    audit_rules="mount:AUDIT_RULES",
 )

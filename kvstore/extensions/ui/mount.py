@@ -3,16 +3,24 @@ first use."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
 from kvstore.base.async_import import load
+from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.frontends.http.context import ServerContext
 
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi
+
+AUDIT_RULES: Final = AuditRules(
+    routes={
+        "POST /api/v1/services/.*/instances": f"{INSTANCE_FIELDS} persistent=lasting",
+        "POST /api/v1/services/.*/status": "override=status reported=reported",
+    }
+)
 
 
 class WebUiMount:

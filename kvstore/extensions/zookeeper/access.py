@@ -15,16 +15,15 @@ from hashlib import blake2b
 from typing import Final
 from weakref import WeakValueDictionary
 
-from kvstore.base.audit_events import OK
+from kvstore.base.audit_events import DENIED, LOGIN, OK
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import AUTH_FAILED, NO_PASSWORD_USER, EtcdError, detach
-from kvstore.extensions.audit.rpcs import actor_of
-from kvstore.extensions.audit.settings import DENIED, LOGIN
 from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.auditing import API
 from kvstore.extensions.zookeeper.messages import Request
 from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENTITIES
 from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
+from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.keys import prefix_end
 from kvstore.frontends.grpc.services.method_table import GrpcApi

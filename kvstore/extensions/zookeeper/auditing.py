@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.base.audit_events import FAILED, OK, UNKNOWN, Actor, Fields
-from kvstore.extensions.audit.log import AuditLog
-from kvstore.extensions.audit.settings import CHANGE, DENIED
-from kvstore.extensions.zookeeper.audited_paths import acl_entries, without_secrets
+from kvstore.base.audit_events import CHANGE, DENIED, FAILED, OK, UNKNOWN, Actor, AuditSink, Fields
+from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
 from kvstore.extensions.zookeeper.messages import Multi, Request, Write
 from kvstore.store.statemachine.znodes.types import (
     Check,
@@ -30,7 +28,7 @@ _RESULTS: Final[dict[int, str]] = {
 
 
 def record(
-    log: AuditLog,
+    log: AuditSink,
     actor: Actor,
     prefix: bytes,
     request: Request,

@@ -8,8 +8,7 @@ from collections.abc import Sequence
 
 from prometheus_client.registry import Collector
 
-from kvstore.extensions.audit.log import AuditLog
-from kvstore.extensions.audit.settings import DENIED
+from kvstore.base.audit_events import DENIED, AuditSink
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.federation.datacenters import Datacenters
@@ -59,7 +58,7 @@ class DnsServer:
         changed()
         users.subscribers.append(changed)
 
-    def audit(self, log: AuditLog) -> None:
+    def audit(self, log: AuditSink) -> None:
         """Records the queries that the DNS user's permissions deny."""
 
         def denied(client: str, service: ServiceName | None) -> None:

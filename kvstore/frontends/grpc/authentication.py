@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
+from kvstore.base.audit_events import Actor, AuditSink
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, EtcdError, detach
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import signed_tokens
@@ -25,10 +26,6 @@ from kvstore.security.tokens import (
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 
-if TYPE_CHECKING:
-    from kvstore.extensions.audit.log import AuditLog
-
-
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000
 """Capacity of the caches of certificate names and of signed tokens."""
@@ -37,6 +34,20 @@ _UNVERIFIED: Final = EtcdError(
     "kvstore: cannot verify the token, because this member does not know it and cannot reach a "
     "quorum: retry, or use another endpoint",
 )
+_AUTH_METHODS: Final = {
+    AuthMethod.MEMBER: "member",
+    AuthMethod.CERTIFICATE: "certificate",
+    AuthMethod.LOGIN: "password",
+    AuthMethod.SIGNED: "jwt",
+    AuthMethod.TOKEN: "token",
+}
+
+
+def actor_of(api: str, peer: str, principal: Principal | None) -> Actor:
+    """Describes a client for the audit log."""
+    if principal is None:
+        return api, peer, "", "none"
+    return api, peer, principal.user, _AUTH_METHODS[principal.method]
 
 
 class CredentialSource(Protocol):
@@ -76,7 +87,7 @@ class Authenticator:
         self.subscribers: list[Callable[[], None]] = []
         """Callbacks that run when `auth` is replaced, before any later change is delivered to
         clients."""
-        self.audit_log: AuditLog | None = None
+        self.audit_log: AuditSink | None = None
         """The log of what callers do, if it is enabled."""
         self.signed = signed_tokens(config)
         self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, node.clock)

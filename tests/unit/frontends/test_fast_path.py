@@ -12,9 +12,9 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
+from kvstore.base.audit_events import CHANGE
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.audit.http_requests import audit_middleware
-from kvstore.extensions.audit.settings import CHANGE
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import fast_path_limits as limits

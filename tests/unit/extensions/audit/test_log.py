@@ -15,13 +15,13 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.message import Message
 
-from kvstore.base.audit_events import encode_fields, error_text, result_of
+from kvstore.base.audit_events import error_text, result_of
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.extensions.audit import file, log
 from kvstore.extensions.audit.component import configure_audit
 from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.http_requests import describe
-from kvstore.extensions.audit.log import DENIALS_PER_SECOND, AuditLog, PrefixFilter
+from kvstore.extensions.audit.log import DENIALS_PER_SECOND, AuditLog, PrefixFilter, encode_fields
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES
 from kvstore.extensions.audit.rpcs import install_auditing, keys_and_leases, revisions
 from kvstore.extensions.audit.settings import AuditSettings
@@ -68,8 +68,8 @@ def test_only_known_http_handlers_opt_out() -> None:
                 found.add(f"{path.parent.name}.{path.stem}.{function.partition('(')[0]}")
     assert found == {
         *("consul.sessions.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
-        *("consul.kv_store._note", "ui.login.logout"),  # these store nothing
-        *("etcd_json.api._respond", "ui.login.login"),  # their RPCs are recorded
+        *("consul.kv_store._note", "ui.app.logout"),  # these store nothing
+        *("etcd_json.api._respond", "ui.app.login"),  # their RPCs are recorded
     }
 
 

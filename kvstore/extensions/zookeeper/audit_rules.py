@@ -1,9 +1,11 @@
-"""Removes the secrets from the path and the ACL of a ZooKeeper node."""
+"""What the audit log records about ZooKeeper nodes: paths and ACLs, without their secrets."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
+
+from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, is_real_run, listed, set_fields
 
 
 def without_secrets(path: str) -> str:
@@ -24,3 +26,15 @@ def acl_entries(acl: Iterable[Any]) -> list[str]:
 def _subject(scheme: str, id_: str) -> str:
     """ZooKeeper ignores the ID of `auth`, but users often put their credentials there."""
     return {"auth": "", "digest": id_.partition(":")[0]}.get(scheme, id_)
+
+
+_IMPORTED: Final = listed(
+    "nodes acls=nodes overwrite",
+    "outcomes=results",
+    nodes=lambda nodes: [without_secrets(each.path) for each in nodes],
+    acls=lambda nodes: [",".join(acl_entries(each.acl)) for each in nodes],
+    outcomes=lambda results: [set_fields(each, "reason children") for each in results],
+)
+AUDIT_RULES: Final = AuditRules(
+    {"/kvstore.zookeeper.v1.ZooKeeper/ImportNodes": AuditRule(CHANGE, _IMPORTED, is_real_run)}
+)

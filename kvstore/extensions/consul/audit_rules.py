@@ -1,0 +1,31 @@
+"""What the audit log records from the query string and the body of Consul's requests."""
+
+from typing import Final
+
+from kvstore.base.audit_events import AuditRules
+
+_ROUTES: Final = {
+    r"\w+ /v1/.*": "datacenter=?dc",
+    "PUT /v1/agent/(maintenance|service/maintenance/.*)": "enable=?enable",
+    "PUT /v1/agent/service/register": (
+        "address=Address ports[]=Port weight=Weights.Passing checks[]=Check.CheckID,Checks.CheckID"
+        " check_statuses[]=Check.Status,Checks.Status replace_checks=?replace-existing-checks"
+    ),
+    "PUT /v1/agent/check/register": "check=ID,CheckID,Name check_status=Status ttl=TTL",
+    "PUT /v1/agent/check/update/.*": "check_status=Status",
+    "PUT /v1/catalog/register": (
+        "datacenter=Datacenter node=Node node_address=Address address=Service.Address"
+        " ports[]=Service.Port weight=Service.Weights.Passing"
+        " checks[]=Checks.CheckID,Check.CheckID,Checks.Name,Check.Name"
+        " check_statuses[]=Checks.Status,Check.Status"
+    ),
+    "PUT /v1/catalog/deregister": (
+        "datacenter=Datacenter node=Node service_id=ServiceID check=CheckID"
+    ),
+    "PUT /v1/session/create": "name=Name behavior=Behavior ttl=TTL",
+    "(POST|PUT) /v1/query(/.*)?": "name=Name target_service=Service.Service",
+    "PUT /v1/event/fire/.*": "node_filter=?node service_filter=?service tag_filter=?tag",
+}
+_LEGACY_ACL: Final = "/v1/+acl/+[^/]*/"
+"""These endpoints have a token in the path, even if a client sends them to the wrong port."""
+AUDIT_RULES: Final = AuditRules(routes=_ROUTES, secret_paths=(_LEGACY_ACL,))
