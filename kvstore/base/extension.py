@@ -62,6 +62,10 @@ class Extension(NamedTuple):
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
+    import_source: str = ""
+    """A source for `service import`: a `kvstore.cli.import_sources.SourceKind`."""
+    backup_source: str = ""
+    """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
 
     @property
     def name(self) -> str:

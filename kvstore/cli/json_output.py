@@ -110,6 +110,6 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "hash": _per_endpoint("HashKV"),
     "move_leader": lambda _it: {},
     "member_replace": _member_replace,
-    "backups": lambda it: {"backups": [each.fields() for each in it]},
+    "listing": lambda it: it[1],
     "snapshot_status": _snapshot_status,
 }

@@ -11,6 +11,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial, reduce
+from importlib import import_module
 from typing import Any
 
 import click
@@ -19,6 +20,7 @@ from kvstore.base.extension import prefix_flags
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
+from kvstore.cli.grpc_log import importing_grpc
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -399,13 +401,27 @@ class ClientGroup(_GoFlags, click.Group):
     command_class = ClientCommand
 
     def __init__(
-        self, *arguments: Any, aliases: Mapping[str, str] | None = None, **attributes: Any
+        self,
+        *arguments: Any,
+        aliases: Mapping[str, str] | None = None,
+        modules: Sequence[str] = (),
+        **attributes: Any,
     ) -> None:
-        """`aliases` maps former subcommand names, which help does not show, to current ones."""
+        """`aliases` maps former subcommand names, which help does not show, to current ones.
+        `modules` add subcommands when imported, which happens only until the requested one exists.
+        """
         super().__init__(*arguments, **attributes)
         self._aliases = aliases or {}
+        self._modules = modules
+
+    def _load(self, until: str = "") -> None:
+        for module in self._modules:
+            if until not in self.commands:
+                with importing_grpc():
+                    import_module(module)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        self._load(until=cmd_name)
         command = super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
         if command is not None and cmd_name in self._aliases:
             command = copy.copy(command)
@@ -413,6 +429,7 @@ class ClientGroup(_GoFlags, click.Group):
         return command
 
     def list_commands(self, ctx: click.Context) -> list[str]:
+        self._load()
         return sorted([*super().list_commands(ctx), *self._aliases])
 
     def resolve_command(

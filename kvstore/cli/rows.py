@@ -106,22 +106,9 @@ def _snapshot_origin(response: Any) -> Rows:
     return (*headings, "Storage Version", "Engine"), [[*row, str(response.format), response.engine]]
 
 
-def backups(manifests: Any) -> Rows:
-    """Returns the rows for the backups in a destination."""
-    from kvstore.extensions.backups.cli.sources import format_time
-
-    return ("Name", "Time", "Cluster ID", "Lineage", "Revision", "Size", "Key ID"), [
-        [
-            each.name,
-            format_time(each.time),
-            f"{each.cluster_id:x}",
-            each.lineage,
-            str(each.revision),
-            size(each.size_bytes),
-            each.key_id,
-        ]
-        for each in manifests
-    ]
+def listing(response: tuple[Rows, Any]) -> Rows:
+    """Returns the rows of a response that its command has prepared as rows and as JSON."""
+    return response[0]
 
 
 def _tokens(response: Any) -> Rows:
@@ -143,7 +130,7 @@ TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(
         "hash": _table_writer(hashes),
         "health": _table_writer(_health),
         "tokens": _table_writer(_tokens),
-        "backups": _table_writer(backups),
+        "listing": _table_writer(listing),
         "snapshot_status": _table_writer(_snapshot_origin),
     }
 )

@@ -218,7 +218,7 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "tokens": lambda response, _printer: (
             f"{each.name}, {each.user}" for each in response.tokens
         ),
-        "backups": _joined(rows.backups),
+        "listing": _joined(rows.listing),
         "snapshot_status": _joined(rows.snapshot_status),
     }
 )

@@ -15,7 +15,7 @@ from kvstore.cli import prefix_restore
 from kvstore.cli.main import cli
 from kvstore.cli.prefix_restore import Action, PrefixOptions, apply, compare
 from kvstore.client import Client
-from kvstore.extensions.backups.cli.restore_target import target_of
+from kvstore.extensions.backups.cli import BackupSource
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.time_marks import format_time
 from kvstore.testing import TemporaryCluster
@@ -154,4 +154,4 @@ def test_comparison_reads_few_values_at_a_time(
     "text", ["1970-01-01t00:00:01z", "1970-01-01 00:00:01 UTC", "1970-01-01 05:30:01+05:30"]
 )
 def test_spellings_of_a_time(text: str) -> None:
-    assert target_of({"to_revision": None, "to_time": text}) == (0, 1_000)
+    assert BackupSource.target({"to_revision": None, "to_time": text}) == (0, 1_000)

@@ -5,60 +5,42 @@ from __future__ import annotations
 import os
 import stat
 import sys
-import time
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Final
 
 import click
 
-from kvstore.cli.commands.snapshot_prefix import restore_prefix
+from kvstore.cli.backup_files import backup_source, revision_option, warn
 from kvstore.cli.context import Session, single_argument
-from kvstore.cli.exits import ERROR, IO, CliError, bad_args
+from kvstore.cli.exits import IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
-from kvstore.cli.signals import termination_interrupts
-from kvstore.extensions.backups.cli.restore_target import read_backup, target_of, target_options
-from kvstore.extensions.backups.cli.sources import (
-    BackupSource,
-    backup_errors,
-    backup_options,
-    source_options,
-    warn,
-)
-from kvstore.extensions.backups.objects import is_url
 from kvstore.server.urls import BadUrlError, check_advertised
+
+_SOURCE: Final = backup_source()
 
 
 @click.group(
     cls=ClientGroup,
+    modules=("kvstore.cli.commands.snapshot_prefix",),
     examples=("kvstore snapshot save backup.db", "kvstore snapshot status backup.db -w table"),
 )
 def snapshot() -> None:
     """Save, inspect and restore backups of the cluster."""
 
 
-snapshot.add_command(restore_prefix)
-
-
 @snapshot.command(
     cls=CleanUpCommand,
-    examples=(
-        "kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",
-        "kvstore snapshot save s3://backups/prod --encryption-key-file=backup.keys",
-    ),
+    examples=("kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",),
 )
-@backup_options("s3_endpoint", "s3_sse", "s3_sse_kms_key_id", "encryption_key_file")
-@click.argument("args", nargs=-1, metavar="FILE|DESTINATION", type=click.UNPROCESSED)
+@click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Save a verified snapshot of one member to a file. The member keeps serving.
 
     The backup contains every write acknowledged before the command started, unless a warning
     reports that it may be stale. If FILE is -, write to standard output.
-
-    DESTINATION is a directory with a trailing slash, or s3://BUCKET/PREFIX. The backup is
-    compressed, optionally encrypted, and verified by reading it back.
     """
     file = single_argument(args, "snapshot save expects one argument")
     if len(session.endpoints) != 1:
@@ -66,14 +48,8 @@ def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
         raise bad_args(
             f"snapshot must be requested to one selected node, not multiple [{endpoints}]"
         )
-    if is_url(file) or file.endswith("/"):
-        _save_to_destination(session, BackupSource.of(file, options))
+    if _SOURCE.of(file, options).store(session, partial(_download, session)):
         return
-    if any(options.values()):
-        raise bad_args(
-            f"the --s3-* options and --encryption-key-file require a destination, but {file} is a "
-            "file; specify DIRECTORY/ or s3://BUCKET/PREFIX"
-        )
     to_stdout = file == "-" or _is_stdout(file)
     warning = _download(session, _stdout() if to_stdout else _target(file))
     if to_stdout:
@@ -95,19 +71,6 @@ def _download(session: Session, target: Path | BinaryIO) -> str:
             endpoint=session.endpoints[0],
             progress=lambda received, remaining: update(received, received + remaining),
         ).warning
-
-
-def _save_to_destination(session: Session, target: BackupSource) -> None:
-    from tempfile import TemporaryDirectory
-
-    destination = target.destination()
-    cluster_id = session.client.status(endpoint=session.endpoints[0]).header.cluster_id
-    with termination_interrupts(), backup_errors(), TemporaryDirectory(prefix="kvstore-") as name:
-        file, started = Path(name) / "snapshot.db", time.time()
-        warning = _download(session, file)
-        manifest = destination.store(file, cluster_id=cluster_id, time=started)
-    _warn([warning] if warning else [])
-    click.echo(f"Snapshot saved at {target.location.rstrip('/')}/{manifest.name}")
 
 
 def _is_stdout(name: str) -> bool:
@@ -145,9 +108,7 @@ def _target(name: str) -> Path:
     if not target.parent.is_dir():
         raise CliError(f"could not open {target}.part: {target.parent} is not a directory", IO)
     if target.is_dir():
-        raise CliError(
-            f"{target} is a directory; specify a file path, or {target}/ for a destination", IO
-        )
+        raise CliError(f"{target} is a directory; specify a file path", IO)
     return target
 
 
@@ -157,50 +118,21 @@ def _warn(warnings: Iterable[str]) -> None:
 
 
 @snapshot.command(
-    "list", cls=CleanUpCommand, examples=("kvstore snapshot list s3://backups/prod -w table",)
-)
-@backup_options("cluster_id", "lineage", "s3_endpoint")
-@click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
-@click.pass_obj
-def list_backups(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """List the backups in a directory or in s3://BUCKET/PREFIX, oldest first."""
-    location = single_argument(args, "snapshot list requires exactly one argument")
-    source = BackupSource.of(location, options)
-    if not source.is_destination:
-        raise CliError(
-            f"cannot list {location}: not an existing directory or s3://BUCKET/PREFIX", IO
-        )
-    with backup_errors():
-        backups = source.destination().backups(warn)
-    matching = [each for each in backups if each.matches(source.cluster_id, source.lineage)]
-    session.printer.show("backups", matching)
-
-
-@snapshot.command(
     cls=CleanUpCommand,
-    examples=(
-        "kvstore snapshot status backup.db -w table",
-        "kvstore snapshot status s3://backups/prod --latest",
-    ),
+    examples=("kvstore snapshot status backup.db -w table",),
 )
-@source_options
 @click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
 @click.pass_obj
 def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Verify a backup and show its hash, revision, key count and size.
 
-    BACKUP is a file, DESTINATION/NAME, or a destination with --latest. A file may be compressed or
-    in an archive. Use - for standard input.
+    BACKUP is a file, which may be compressed or in an archive. Use - for standard input.
     """
     # Server modules are imported lazily because most commands do not need them.
-    from kvstore.server.backups import RestoreError, snapshot_status
+    from kvstore.server.backups import snapshot_status
 
     file = single_argument(args, "snapshot status requires exactly one argument")
-    try:
-        with termination_interrupts(), BackupSource.of(file, options).open() as source:
-            info = snapshot_status(source)
-    except RestoreError as error:
-        raise CliError(str(error), ERROR) from None
+    info = _SOURCE.of(file, options).read(None, snapshot_status)
     session.printer.show("snapshot_status", info)
     _warn(info.warnings)
 
@@ -209,7 +141,6 @@ def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     cls=CleanUpCommand,
     examples=(
         "kvstore snapshot restore backup.db --data-dir=new.etcd",
-        "kvstore snapshot restore s3://backups/prod --latest --data-dir=new.etcd",
         "kvstore snapshot restore backup.db --name=n1 --data-dir=n1.etcd \\",
         "    --initial-cluster=n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380 \\",
         "    --initial-advertise-peer-urls=http://10.0.0.1:2380",
@@ -267,8 +198,7 @@ def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     is_flag=True,
     help="Omit users, roles and tokens, and disable authentication.",
 )
-@target_options
-@source_options
+@revision_option
 @click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
 @click.pass_obj
 def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None:
@@ -278,12 +208,11 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     the same backup, changing only the flags that identify the member. Then start each with `kvstore
     serve` and the same flags.
 
-    BACKUP is a kvstore or etcd snapshot file, DESTINATION/NAME, or a destination with --latest. A
-    destination is a directory or s3://BUCKET/PREFIX. A file may be compressed or in an archive
-    (gzip, zstd, bzip2, xz, zip, tar). Use - for standard input.
+    BACKUP is a kvstore or etcd snapshot file, which may be compressed or in an archive (gzip, zstd,
+    bzip2, xz, zip, tar). Use - for standard input.
 
-    With --to-revision or --to-time, later changes to keys are omitted, and a destination is
-    searched for a backup that covers that point. Users and roles are those of the backup.
+    With an earlier point such as --to-revision, later changes to keys are omitted. Users and roles
+    are those of the backup.
 
     Watchers of the old cluster may have seen revisions newer than the backup. To make them
     resynchronize, set --mark-compacted, and set --bump-revision to more than the number of
@@ -303,7 +232,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         except BadUrlError as error:
             raise bad_args(f"invalid peer URL: {error}") from None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
-    target = target_of(options)
+    target = _SOURCE.target(options)
     create = partial(
         restore_backup,
         name=name,
@@ -317,7 +246,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         users=not options["without_users"],
         target=target,
     )
-    result = read_backup(BackupSource.of(file, options), target, create)
+    result = _SOURCE.of(file, options).read(target, create)
     _warn(result.warnings)
     if result.rewound_to:
         click.echo(f"Omitted the changes after revision {result.rewound_to}")
@@ -325,7 +254,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         f"Restored revision {result.revision} to {result.data_dir}"
         f" as member {result.member_id:x} of the new cluster {result.cluster_id:x}"
     )
-    if options["latest"] and len(cluster) > 1:
+    if options.get("latest") and len(cluster) > 1:
         click.echo(
             "Check that every member prints the same cluster ID. If not, restore them all from the"
             " same DESTINATION/NAME instead of --latest.",
@@ -357,3 +286,7 @@ def _cluster(text: str) -> dict[str, tuple[str, ...]]:
             raise bad_args(f"--initial-cluster: {part!r} is not NAME=URL")
         members[name] = (*members.get(name, ()), url)
     return members
+
+
+for _command in (snapshot, save, status, restore):
+    _SOURCE.extend(_command)

@@ -11,31 +11,34 @@ import click
 
 from kvstore.base.extension import declared
 from kvstore.base.sanitize import escape_unprintable
+from kvstore.cli.backup_files import backup_source, revision_option
+from kvstore.cli.commands.snapshot import snapshot
 from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand, enumerated, prefix_options, with_options
-from kvstore.extensions.backups.cli.restore_target import read_backup, target_of, target_options
-from kvstore.extensions.backups.cli.sources import BackupSource, source_options
 from kvstore.model.key_copies import PathOption
 
 if TYPE_CHECKING:
     from kvstore.cli.prefix_restore import Difference
 
 
+_SOURCE: Final = backup_source()
 _SELECTORS: Final = (
     PathOption("prefix", "TEXT", "Prefix of the keys to restore.", "keys with prefix"),
     *filter(None, (owner.path_option for owner in declared("owned_keys"))),
 )
 
 
-@click.command(
+@snapshot.command(
     "restore-prefix",
     cls=CleanUpCommand,
     examples=(
         "kvstore snapshot restore-prefix backup.db --prefix=app/ --dry-run",
-        "kvstore snapshot restore-prefix s3://bucket/prod --prefix=app/ --to-revision=1041",
-        "kvstore snapshot restore-prefix backup.db --zookeeper-path=/config",
+        *(
+            f"kvstore snapshot restore-prefix backup.db --{it.name}=/config"
+            for it in _SELECTORS[1:]
+        ),
     ),
 )
 @with_options(
@@ -51,8 +54,7 @@ _SELECTORS: Final = (
     help="Also restore, overwrite and delete keys that are attached to an existing lease.",
 )
 @prefix_options("cluster")
-@target_options
-@source_options
+@revision_option
 @click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
 @click.pass_obj
 def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
@@ -72,7 +74,7 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
 
     location = single_argument(args, "snapshot restore-prefix requires exactly one argument")
     session.reject_formats("fields", "protobuf", "table")
-    dry_run, target = options["dry_run"], target_of(options)
+    dry_run, target = options["dry_run"], _SOURCE.target(options)
     given = {each: options[each.name.replace("-", "_")] for each in _SELECTORS}
     selected = [(each, path) for each, path in given.items() if path is not None]
     names = [f"--{each.name}" for each in _SELECTORS]
@@ -88,16 +90,14 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
     selection = Selection.of(OwnedKeys.of(session.client, options), selector, path)
-    revision, saved = read_backup(
-        BackupSource.of(location, options).preferring(session.client),
-        target,
-        lambda file: read_prefix(file, selection.saved_prefixes(), target),
+    revision, saved = _SOURCE.of(location, options, session.client).read(
+        target, lambda file: read_prefix(file, selection.saved_prefixes(), target)
     )
     if not any(map(selection.contains, saved)):
         hint = f". {enumerated(names[1:])} take the names that those APIs use" if names[1:] else ""
         raise CliError(
             f"the backup has no {selector.subject} {path!r} at revision {revision}; check the "
-            f"name, or choose an earlier point with --to-revision or --to-time{hint}"
+            f"name, or choose an earlier point with {_SOURCE.target_options}{hint}"
         )
     kinds = PrefixOptions(*(options[name] for name in PrefixOptions._fields))
     differences = compare(session.client, selection, saved, kinds)
@@ -136,6 +136,9 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
             f"cannot restore {conflicts} of the keys: a client changed them during the restore; "
             "run the command again to overwrite them"
         )
+
+
+_SOURCE.extend(restore_prefix)
 
 
 def _text(difference: Difference, with_values: bool) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvstore.agent.importer.plan import ImportPlan, display_name
@@ -11,7 +11,6 @@ from kvstore.cli.go_format import to_json
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.columns import sanitize
 from kvstore.cli.service_output.present import print_notes
-from kvstore.extensions.consul.importer.keys import KeyCopyResult
 
 
 class _Line(NamedTuple):
@@ -39,19 +38,19 @@ class ImportReporter:
             counts = Counter(line.what for line in lines)
             print_notes(self._prefix + _format_totals(counts, plan.unchanged))
 
-    def report_keys(self, keys: KeyCopyResult) -> None:
-        """Prints the result of copying Consul's keys."""
+    def report_keys(self, copied: int, same: int, different: Sequence[str]) -> None:
+        """Prints the result of copying the source's keys."""
         reason = "already exists with a different value or flags; not overwritten"
-        self._show([_Line("differs", name, reason) for name in keys.different])
-        counts = Counter({"copied": keys.copied, "different": len(keys.different)})
-        print_notes(f"{self._prefix}keys: {_format_totals(counts, keys.same)}")
+        self._show([_Line("differs", name, reason) for name in different])
+        counts = Counter({"copied": copied, "different": len(different)})
+        print_notes(f"{self._prefix}keys: {_format_totals(counts, same)}")
 
     def report_node(self, outcome: str, path: str, reason: str) -> None:
-        """Prints the result of copying one ZooKeeper node."""
+        """Prints the result of copying one node of a tree."""
         self._show([_Line(outcome, path, reason)])
 
     def report_totals(self, counts: Counter[str]) -> None:
-        """Prints the number of ZooKeeper nodes with each outcome."""
+        """Prints the number of nodes with each outcome."""
         print_notes(self._prefix + _format_totals(counts, 0))
 
     def _show(self, lines: list[_Line]) -> None:

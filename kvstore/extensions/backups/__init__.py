@@ -27,4 +27,5 @@ EXTENSION = Extension(
     flags={"Scheduled backups": BACKUP_FLAGS},
     component="component:configure_backups",
     owned_keys="key_copies:BackupKeyOwner",
+    backup_source="cli:BackupSource",
 )

@@ -17,4 +17,5 @@ EXTENSION = Extension(
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
     audit_rules="audit_rules:AUDIT_RULES",
+    import_source="importer:ConsulSourceKind",
 )

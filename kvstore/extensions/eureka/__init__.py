@@ -13,4 +13,5 @@ EXTENSION = Extension(
     listeners=("listen-eureka",),
     component="component:configure_eureka",
     audit_rules="component:AUDIT_RULES",
+    import_source="importer:EurekaSourceKind",
 )

@@ -10,19 +10,39 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.http_client import SourceClient
 from kvstore.agent.importer.source import SourceError, SourceSnapshot
+from kvstore.cli.import_sources import HttpSourceKind
 from kvstore.extensions.eureka.model import from_eureka, records_in
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
+
+if TYPE_CHECKING:
+    from kvstore.agent.importer.http_client import SourceClient
+    from kvstore.agent.importer.source import Source
+    from kvstore.cli.service_output.import_report import ImportReporter
+    from kvstore.client.aio import AsyncClient
 
 _FORBIDDEN: Final = 403
 """Status with which a server rejects delta requests when deltas are disabled."""
 _Name = tuple[str, str]
 _Record = Mapping[str, Any]
+
+
+class EurekaSourceKind(HttpSourceKind):
+    """`--from eureka`."""
+
+    name = "eureka"
+    title = "Eureka"
+    examples = ("http://eureka.example:8761/eureka --follow",)
+    default_path = "/eureka"
+
+    async def source(
+        self, http: SourceClient, client: AsyncClient, reporter: ImportReporter
+    ) -> Source:
+        return EurekaSource(http, asyncio.get_running_loop().time)
 
 
 class EurekaSource:

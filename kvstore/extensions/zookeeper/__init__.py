@@ -25,4 +25,5 @@ EXTENSION = Extension(
     owned_keys="key_copies:ZooKeeperKeyOwner",
     prefix_flag="zookeeper-prefix",
     audit_rules="audit_rules:AUDIT_RULES",
+    import_source="importer.options:ZooKeeperSourceKind",
 )

@@ -2,37 +2,17 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 import click
 
-from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ClientGroup
 
 _MODULES = ("query", "change", "admin", "register", "watch", "top", "on_change", "importing")
 """The submodules that register commands when imported, with the quickest to import first."""
 
 
-class _LazyGroup(ClientGroup):
-    """Imports submodules only until it has the requested command."""
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        self._load(until=cmd_name)
-        return super().get_command(ctx, cmd_name)
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        self._load()
-        return super().list_commands(ctx)
-
-    def _load(self, until: str = "") -> None:
-        with importing_grpc():
-            for module in _MODULES:
-                if until not in self.commands:
-                    import_module(f"{__package__}.{module}")
-
-
 @click.group(
-    cls=_LazyGroup,
+    cls=ClientGroup,
+    modules=[f"{__package__}.{name}" for name in _MODULES],
     aliases={"guard": "self-preservation"},
     examples=(
         "kvstore service register payment --port 8080 --heartbeat",

@@ -1,1 +1,58 @@
 """Reads the catalog and the keys of a Consul cluster, for `service import`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import click
+
+from kvstore.cli.exits import bad_args
+from kvstore.cli.import_sources import HttpSourceKind
+
+if TYPE_CHECKING:
+    from kvstore.agent.importer.http_client import SourceClient
+    from kvstore.agent.importer.source import Source
+    from kvstore.cli.service_output.import_report import ImportReporter
+    from kvstore.client.aio import AsyncClient
+
+
+class ConsulSourceKind(HttpSourceKind):
+    """`--from consul`."""
+
+    name = "consul"
+    title = "Consul"
+    examples = ("http://consul.example:8500 --dry-run", "http://consul.example:8500 --follow")
+    help = "For Consul, --source-token is an ACL token. CONSUL_HTTP_TOKEN also sets it."
+    options = (
+        click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once)."),
+        click.option(
+            "--consul-kv-prefix",
+            "prefix",
+            default="/consul/kv/",
+            show_default=True,
+            help="Destination prefix for --keys. Must match the members' --consul-kv-prefix.",
+        ),
+    )
+    exclusive = ("keys",)
+    has_tokens = True
+    variables: ClassVar[dict[str, str]] = {
+        "source_token": "CONSUL_HTTP_TOKEN",
+        "source_user": "CONSUL_HTTP_AUTH",
+        "source_cacert": "CONSUL_CACERT",
+    }
+
+    def __init__(self, url: str, options: dict[str, Any]) -> None:
+        if options["clean"] and options["keys"]:
+            raise bad_args("--clean cannot be combined with --keys")
+        super().__init__(url, options)
+
+    async def source(
+        self, http: SourceClient, client: AsyncClient, reporter: ImportReporter
+    ) -> Source:
+        from kvstore.extensions.consul.importer.catalog import ConsulSource
+        from kvstore.extensions.consul.importer.keys import copy_keys
+
+        if (options := self._options)["keys"]:
+            keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
+            reporter.report_keys(keys.copied, keys.same, keys.different)
+        return ConsulSource(http)

@@ -1,18 +1,24 @@
-"""The options with which commands reach a ZooKeeper ensemble."""
+"""The options with which commands reach a ZooKeeper ensemble, and `service import`'s source."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+import re
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
+from kvstore.cli.import_sources import SourceKind
+from kvstore.cli.options import with_options
 from kvstore.cli.passwords import split_user
 
 if TYPE_CHECKING:
+    from kvstore.agent.importer.source import Source
+    from kvstore.cli.service_output.import_report import ImportReporter
+    from kvstore.client.aio import AsyncClient
     from kvstore.extensions.zookeeper.importer.client import (
         Ensemble,
         ZooKeeperClient,
@@ -20,20 +26,67 @@ if TYPE_CHECKING:
     )
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
+_PATH: Final = re.compile(r"/|(/(?!\.\.?(/|$))[^/]+)+/?")
 _FILE_OPTIONS = {
     "--source-digests": "ZooKeeper digest credentials, one NAME:PASSWORD per line.",
     "--source-cert": "Client certificate (PEM) for ZooKeeper. Turns on TLS.",
     "--source-key": "Private key (PEM) for --source-cert.",
 }
+_CREDENTIAL_OPTIONS: Final = [
+    click.option(name, default="", metavar="FILE", help=text)
+    for name, text in _FILE_OPTIONS.items()
+]
+credential_options: Final = with_options(_CREDENTIAL_OPTIONS)
+"""Adds the options that only a ZooKeeper source has."""
 
 
-def credential_options(command: F) -> F:
-    """Adds the options that only a ZooKeeper source has."""
-    for name, text in reversed(_FILE_OPTIONS.items()):
-        command = click.option(name, default="", metavar="FILE", help=text)(command)
-    return command
+class ZooKeeperSourceKind(SourceKind):
+    """`--from zookeeper`."""
+
+    name = "zookeeper"
+    title = "ZooKeeper"
+    examples = ("zk1:2181,zk2:2181 --follow",)
+    help = (
+        "For ZooKeeper, URL is a connection string: HOST:PORT,HOST:PORT[/CHROOT], and "
+        "--source-cacert turns on TLS. To copy other nodes than instances, use "
+        "`kvstore import-zookeeper`."
+    )
+    options = (
+        click.option(
+            "--services-path",
+            default="",
+            metavar="PATH",
+            help="ZooKeeper path of Curator's and Spring Cloud's instances.  [default: /services]",
+        ),
+        click.option(
+            "--dubbo-path",
+            default="",
+            metavar="PATH",
+            help="ZooKeeper path of Dubbo's providers.  [default: /dubbo]",
+        ),
+        *_CREDENTIAL_OPTIONS,
+    )
+    exclusive = ("services_path", "dubbo_path", "source_digests", "source_cert", "source_key")
+
+    def __init__(self, url: str, options: dict[str, Any]) -> None:
+        from kvstore.extensions.zookeeper.model import DUBBO_PATH, SERVICES_PATH
+
+        self._paths = options["services_path"] or SERVICES_PATH, options["dubbo_path"] or DUBBO_PATH
+        for option, path in zip(("--services-path", "--dubbo-path"), self._paths, strict=True):
+            if not _PATH.fullmatch(path):
+                raise bad_args(f"invalid {option} {path!r}: expected a path such as /services")
+        self._ensemble, self._credentials = parse_source(url, options)
+        self.origin = f"zookeeper {self._ensemble}"
+        if self._paths != (SERVICES_PATH, DUBBO_PATH):
+            # Imports of different paths must not remove each other's copies.
+            self.origin += " " + " ".join(path.rstrip("/") or "/" for path in self._paths)
+
+    @asynccontextmanager
+    async def open(self, client: AsyncClient, reporter: ImportReporter) -> AsyncIterator[Source]:
+        from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
+
+        async with zookeeper_client(self._ensemble, self._credentials) as zookeeper:
+            yield ZooKeeperSource(zookeeper, *self._paths)
 
 
 def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKeeperCredentials]:

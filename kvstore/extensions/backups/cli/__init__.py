@@ -1,1 +1,0 @@
-"""The options and commands for backups in a destination."""
