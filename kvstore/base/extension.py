@@ -66,6 +66,8 @@ class Extension(NamedTuple):
     """A source for `service import`: a `kvstore.cli.import_sources.SourceKind`."""
     backup_source: str = ""
     """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
+    checks: str = ""
+    """Its checks for `kvstore doctor`, by name. One with an existing name adds to that check."""
 
     @property
     def name(self) -> str:

@@ -28,4 +28,5 @@ EXTENSION = Extension(
     component="component:configure_backups",
     owned_keys="key_copies:BackupKeyOwner",
     backup_source="cli:BackupSource",
+    checks="checks:CHECKS",
 )

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Sequence
 from typing import Final
 
+from kvstore.base.extension import declared
 from kvstore.extensions.doctor import availability, exposure, storage, usage
-from kvstore.extensions.doctor.findings import Finding, Findings
+from kvstore.extensions.doctor.findings import Check, Finding
 from kvstore.extensions.doctor.observations import ClusterObservation
 
-CHECKS: Final[Mapping[str, Callable[[ClusterObservation], Findings]]] = {
-    "quorum": availability.quorum,
-    "versions": availability.versions,
-    "disks": storage.disks,
-    "links": availability.links,
-    "clocks": availability.clocks,
-    "quota": storage.quota,
-    "fragmentation": storage.fragmentation,
-    "compaction": storage.compaction,
-    "certificates": exposure.certificates,
-    "ports": exposure.ports,
-    "backups": storage.backups,
-    "prefixes": usage.prefixes,
-    "clients": usage.clients,
-}
-_CLUSTER_WIDE: Final = ("quorum", "backups", "prefixes")
-"""The checks that are complete even if some members do not respond."""
+_LISTED: Final[Sequence[tuple[str, Check]]] = (
+    ("quorum", Check(availability.quorum, cluster_wide=True)),
+    ("versions", Check(availability.versions)),
+    ("disks", Check(storage.disks)),
+    ("links", Check(availability.links)),
+    ("clocks", Check(availability.clocks)),
+    ("quota", Check(storage.quota)),
+    ("fragmentation", Check(storage.fragmentation)),
+    ("compaction", Check(storage.compaction)),
+    ("certificates", Check(exposure.certificates)),
+    ("ports", Check(exposure.ports)),
+    *(each for checks in declared("checks") for each in checks.items()),
+    ("prefixes", Check(usage.prefixes, cluster_wide=True)),
+    ("clients", Check(usage.clients)),
+)
+CHECKS: Final = {name: [it for other, it in _LISTED if other == name] for name, _ in _LISTED}
+"""The parts of each check, in the order of the report."""
 
 Results = dict[str, list[Finding]]
 
@@ -34,15 +35,17 @@ def run_checks(cluster: ClusterObservation, skip: Collection[str] = ()) -> Resul
     """Returns the findings of each check. What was not examined is reported as unknown."""
     missing = ", ".join(each.name for each in cluster.members if not each.responds)
     results: Results = {}
-    for name, check in CHECKS.items():
+    for name, parts in CHECKS.items():
         if name in skip:
             continue
         findings = results[name] = (
-            list(check(cluster)) if cluster.responding or name == "quorum" else []
+            [each for part in parts for each in part.run(cluster)]
+            if cluster.responding or name == "quorum"
+            else []
         )
         if not cluster.responding:
             findings.append(Finding("unknown", "", "no member responds"))
-        elif name not in _CLUSTER_WIDE:
+        elif not all(part.cluster_wide for part in parts):
             if missing:
                 findings.append(Finding("unknown", "", f"no response from {missing}"))
             if not cluster.has_member_list:

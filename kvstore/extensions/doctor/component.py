@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.extension import installed, prefix_flags
 from kvstore.base.sanitize import without_credentials
 from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.component import Component, ComponentContext
@@ -15,9 +16,10 @@ _PUBLIC_TEXT: Final = frozenset(
         *("auto-compaction-mode", "auto-compaction-retention"),
         *("tls-min-version", "tls-max-version", "cipher-suites"),
         *("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"),
-        *("listen-peer-urls", "listen-consul", "listen-eureka", "listen-zookeeper", "listen-dns"),
+        *("listen-peer-urls", "listen-dns"),
         *("advertise-client-urls", "initial-advertise-peer-urls"),
-        *("consul-kv-prefix", "zookeeper-prefix"),
+        *(name for each in installed() for name in each.listeners),
+        *prefix_flags(),
     }
 )
 """The text flags whose values are reported. Any other, including a future one, is redacted."""

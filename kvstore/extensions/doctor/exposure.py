@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from kvstore.base.extension import installed
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
@@ -14,9 +15,7 @@ _CRITICAL_DAYS: Final = 7
 _API_FLAGS: Final = (
     "listen-client-urls",
     "listen-client-http-urls",
-    "listen-consul",
-    "listen-eureka",
-    "listen-zookeeper",
+    *(name for each in installed() for name in each.listeners),
 )
 
 
@@ -62,41 +61,37 @@ def _advertised(member: MemberObservation) -> Findings:
 
 
 def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
-    def urls(*names: str) -> list[str]:
-        return [url for name in names for url in flags.get(name, "").split(",") if url]
-
-    def without_certificates(prefix: str, listed: list[str]) -> list[str]:
-        # As in etcd, a trusted CA alone makes a TLS port require certificates.
-        required = flags.get(f"{prefix}client-cert-auth") == "true" or (
-            f"{prefix}trusted-ca-file" in flags
-        )
-        return [url for url in listed if not (required and _is_tls(url))]
-
     if not member.auth_enabled:
-        yield from _open_api(member, without_certificates("", urls(*_API_FLAGS)))
-    elif plaintext := _exposed(url for url in urls(*_API_FLAGS) if not _is_tls(url)):
+        yield from _open_api(member, without_certificates(flags, *_API_FLAGS))
+    elif plaintext := exposed_urls(url for url in _urls(flags, *_API_FLAGS) if not _is_tls(url)):
         message = f"passwords and tokens are sent without TLS to {plaintext}"
         yield Finding("warning", member.name, message, "Use https URLs, with --cert-file.")
-    zookeeper = _exposed(without_certificates("", urls("listen-zookeeper")))
-    if zookeeper and member.auth_enabled and "zookeeper-user" in flags:
-        message = f"any ZooKeeper client at {zookeeper} has the permissions of --zookeeper-user"
-        remedy = "Give the clients passwords or certificates, and remove --zookeeper-user."
-        yield Finding("warning", member.name, message, remedy)
-    yield from _open_peers(member, without_certificates("peer-", urls("listen-peer-urls")))
+    yield from _open_peers(member, without_certificates(flags, "listen-peer-urls", side="peer-"))
     is_restricted = member.auth_enabled and "dns-user" in flags
-    if not is_restricted and (dns := _exposed(urls("listen-dns"))):
+    if not is_restricted and (dns := exposed_urls(_urls(flags, "listen-dns"))):
         yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
 
 
+def _urls(flags: Mapping[str, str], *names: str) -> list[str]:
+    return [url for name in names for url in flags.get(name, "").split(",") if url]
+
+
+def without_certificates(flags: Mapping[str, str], *names: str, side: str = "") -> list[str]:
+    """Returns the URLs in some flags at which clients need no certificate."""
+    # As in etcd, a trusted CA alone makes a TLS port require certificates.
+    required = flags.get(f"{side}client-cert-auth") == "true" or f"{side}trusted-ca-file" in flags
+    return [url for url in _urls(flags, *names) if not (required and _is_tls(url))]
+
+
 def _open_api(member: MemberObservation, urls: list[str]) -> Findings:
-    if exposed := _exposed(urls):
+    if exposed := exposed_urls(urls):
         message = f"any client can read and write all data at {exposed}"
         remedy = "Run `kvstore auth enable`, or require certificates with --client-cert-auth."
         yield Finding("warning", member.name, message, remedy)
 
 
 def _open_peers(member: MemberObservation, urls: list[str]) -> Findings:
-    if exposed := _exposed(urls):
+    if exposed := exposed_urls(urls):
         message = f"the peer port {exposed} gives full access without a certificate"
         remedy = "Use https peer URLs with --peer-client-cert-auth and --peer-trusted-ca-file."
         yield Finding("warning", member.name, message, remedy)
@@ -106,7 +101,7 @@ def _is_tls(url: str) -> bool:
     return url.startswith(("https:", "unixs:"))
 
 
-def _exposed(urls: Iterable[str]) -> str:
+def exposed_urls(urls: Iterable[str]) -> str:
     """Lists the URLs that other hosts may be able to reach."""
     return ", ".join(url for url in urls if not _is_local(url))
 

@@ -1,11 +1,11 @@
-"""The results of checks."""
+"""The definition of a check, and its results."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Literal, NamedTuple
 
-from kvstore.extensions.doctor.observations import MemberObservation
+from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
 Severity = Literal["critical", "warning", "unknown", "info"]
 """`unknown` means that a check, or a part of it, could not be performed."""
@@ -24,6 +24,14 @@ class Finding(NamedTuple):
 
 
 Findings = Iterator[Finding]
+
+
+class Check(NamedTuple):
+    """A pure function of the observations."""
+
+    run: Callable[[ClusterObservation], Findings]
+    cluster_wide: bool = False
+    """Whether it is complete even if some members do not respond."""
 
 
 def not_checked(member: MemberObservation, what: str, source: str) -> Finding:

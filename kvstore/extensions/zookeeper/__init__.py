@@ -10,6 +10,7 @@ from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
 
 EXTENSION = Extension(
     __name__,
+    requires=("doctor",),
     flags={"ZooKeeper API": ZOOKEEPER_FLAGS},
     listeners=("listen-zookeeper",),
     component="component:configure_zookeeper",
@@ -26,4 +27,5 @@ EXTENSION = Extension(
     prefix_flag="zookeeper-prefix",
     audit_rules="audit_rules:AUDIT_RULES",
     import_source="importer.options:ZooKeeperSourceKind",
+    checks="checks:CHECKS",
 )

@@ -1,0 +1,23 @@
+"""What `kvstore doctor` checks about the ZooKeeper port."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.extensions.doctor.exposure import exposed_urls, without_certificates
+from kvstore.extensions.doctor.findings import Check, Finding, Findings
+from kvstore.extensions.doctor.observations import ClusterObservation
+
+
+def default_user(cluster: ClusterObservation) -> Findings:
+    """Reports ports at which other hosts get a user's permissions without credentials."""
+    for member in cluster.responding:
+        flags = member.flags or {}
+        exposed = exposed_urls(without_certificates(flags, "listen-zookeeper"))
+        if exposed and member.auth_enabled and "zookeeper-user" in flags:
+            message = f"any ZooKeeper client at {exposed} has the permissions of --zookeeper-user"
+            remedy = "Give the clients passwords or certificates, and remove --zookeeper-user."
+            yield Finding("warning", member.name, message, remedy)
+
+
+CHECKS: Final = {"ports": Check(default_user)}
