@@ -17,8 +17,7 @@ import click
 from kvstore.base.extension import declared
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.context import Session
-from kvstore.cli.exits import IO, CliError, bad_args
-from kvstore.cli.signals import termination_interrupts
+from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -1,9 +1,10 @@
-"""Exit codes (the same as etcdctl's) and error messages of client commands."""
+"""How client commands end: exit codes (the same as etcdctl's), error messages and SIGTERM."""
 
 from __future__ import annotations
 
 import errno
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -182,3 +183,14 @@ def _reason(message: str) -> str:
         if cause.lower() in message.lower():
             return cause.lower()
     return message.rpartition(": ")[2] or message
+
+
+@contextmanager
+def termination_interrupts() -> Iterator[None]:
+    """Makes SIGTERM raise KeyboardInterrupt, so that cleanup also runs when a service manager stops
+    the process."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)

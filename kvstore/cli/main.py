@@ -10,13 +10,13 @@ from typing import Any
 
 import click
 
-from kvstore.cli.abbreviations import expand
 from kvstore.cli.command_table import COMMANDS, SERVER, all_commands, find_command
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (
     GLOBAL_OPTIONS,
     command_line_globals,
+    expand,
     no_such_command,
     with_exit_code,
 )

@@ -7,10 +7,10 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from kvstore.extensions.backups.encoding import compress, decompress
+from kvstore.extensions.backups.destination import compress, decompress
 from kvstore.extensions.backups.encryption import Keyring
-from kvstore.extensions.backups.errors import BackupError
 from kvstore.extensions.backups.manifest import Manifest
+from kvstore.extensions.backups.objects import BackupError
 from kvstore.pb import etcd_files_pb2
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.backup import buckets

@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.service_output.frame import Size, draw
-from kvstore.cli.service_output.top_model import TopModel
-from kvstore.cli.service_output.top_state import TopState, handle_key, visible
+from kvstore.cli.service_output.top_state import TopModel, TopState, handle_key, visible
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import InstanceEvent, Reason, Status
 from tests.golden.runner import check

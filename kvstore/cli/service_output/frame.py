@@ -16,8 +16,7 @@ from kvstore.cli.service_output.columns import (
     width_of,
 )
 from kvstore.cli.service_output.times import age, clock
-from kvstore.cli.service_output.top_model import ServiceRow, TopModel
-from kvstore.cli.service_output.top_state import TopState, visible
+from kvstore.cli.service_output.top_state import ServiceRow, TopModel, TopState, visible
 from kvstore.cli.service_output.views import (
     EVENT_COLORS,
     REMOVAL_EVENTS,

@@ -10,8 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.base.async_import import load
-from kvstore.extensions.audit.flags import AUDIT_FLAGS
-from kvstore.extensions.audit.settings import KINDS, AuditSettings
+from kvstore.extensions.audit.flags import AUDIT_FLAGS, KINDS, AuditSettings
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, reject_if

@@ -9,7 +9,7 @@ import stat
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kvstore.extensions.audit.settings import AuditSettings
+from kvstore.extensions.audit.flags import AuditSettings
 
 _LOG = logging.getLogger(__name__)
 _STAMP = "%Y-%m-%dT%H-%M-%S.%f"

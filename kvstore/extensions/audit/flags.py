@@ -1,9 +1,28 @@
-"""The flags of the audit log."""
+"""The flags and settings of the audit log."""
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvstore.base.audit_events import CHANGE, DENIED, LOGIN, READ
 from kvstore.base.flag import Flag, FlagType, implemented
-from kvstore.extensions.audit.settings import KINDS
+
+KINDS: Final = (CHANGE, LOGIN, READ, DENIED)
+
+
+class AuditSettings(NamedTuple):
+    """Where to write, and which events."""
+
+    path: Path
+    kinds: frozenset[str] = frozenset(KINDS)
+    include_prefixes: tuple[bytes, ...] = ()
+    exclude_prefixes: tuple[bytes, ...] = ()
+    max_bytes: int = 0
+    """The size at which the file is rotated, or 0 for no rotation."""
+    max_backups: int = 0
+    """The number of rotated files to keep, or 0 for all."""
+
 
 AUDIT_FLAGS: tuple[Flag, ...] = tuple(
     implemented(name, kind, default, text, is_extension=True)

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, LOGIN, Actor, Fields
 from kvstore.extensions.audit.file import AuditFile
-from kvstore.extensions.audit.settings import AuditSettings
+from kvstore.extensions.audit.flags import AuditSettings
 from kvstore.model.names import SERVICES_PREFIX
 
 _LOG = logging.getLogger(__name__)

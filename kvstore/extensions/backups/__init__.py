@@ -2,8 +2,7 @@
 
 - `destination`: stores, verifies, lists, fetches and deletes backups; start here
 - `manifest`: a backup's name, and the JSON file that marks it as complete
-- `selection`: picks a backup by name, or the latest one
-- `encoding`: streaming compression
+- `selection`: picks a backup by name, the latest one, or those to delete
 - `encryption`: streaming authenticated encryption
 - `objects`: the storage interface, implemented by `directory` and `s3`
 
@@ -15,7 +14,8 @@ Scheduled backups:
 - `scheduler`: a member's polling loop and metrics
 - `schedule`: the rule that picks the member for the next backup
 - `job`, `job_process`: the subprocess that accesses the destination
-- `retention`: the rule that picks the backups to delete
+
+`cli` adds destinations to the `snapshot` commands, and `checks` is the check for `kvstore doctor`.
 """
 
 from kvstore.base.extension import Extension

@@ -16,14 +16,18 @@ import click
 
 from kvstore.cli.backup_files import BackupFile, Candidate, open_local, warn
 from kvstore.cli.context import Session, single_argument
-from kvstore.cli.exits import IO, CliError, bad_args
+from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
 from kvstore.cli.go_format import size
 from kvstore.cli.options import CleanUpCommand, Decorator, with_options
 from kvstore.cli.rows import Rows
-from kvstore.cli.signals import termination_interrupts
-from kvstore.extensions.backups.errors import BackupError, MissingObjectError
 from kvstore.extensions.backups.manifest import SUFFIX, Manifest, backup_name_of
-from kvstore.extensions.backups.objects import as_file, is_url, read_chunks
+from kvstore.extensions.backups.objects import (
+    BackupError,
+    MissingObjectError,
+    as_file,
+    is_url,
+    read_chunks,
+)
 from kvstore.extensions.backups.selection import latest_of, of_one_cluster
 
 if TYPE_CHECKING:

@@ -61,8 +61,7 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
 def _check_destination(settings: Settings) -> None:
     """Checks the flags and the key file. An unreachable destination must not prevent a start."""
     from kvstore.extensions.backups.destination import open_destination
-    from kvstore.extensions.backups.errors import BackupError
-    from kvstore.extensions.backups.objects import is_url
+    from kvstore.extensions.backups.objects import BackupError, is_url
 
     location, origin = settings.text("backup-destination"), settings.origin("backup-destination")
     try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -18,13 +19,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from kvstore.extensions.backups.directory import DirectoryStore
-from kvstore.extensions.backups.encoding import compress, decompress
-from kvstore.extensions.backups.errors import (
-    BackupError,
-    CorruptBackupError,
-    MissingObjectError,
-    UnreadableObjectError,
-)
 from kvstore.extensions.backups.manifest import (
     MAX_MANIFEST_BYTES,
     SUFFIX,
@@ -34,8 +28,13 @@ from kvstore.extensions.backups.manifest import (
     time_of,
 )
 from kvstore.extensions.backups.objects import (
+    CHUNK_BYTES,
     MAX_READERS,
+    BackupError,
+    CorruptBackupError,
+    MissingObjectError,
     ObjectStore,
+    UnreadableObjectError,
     as_file,
     is_url,
     read_chunks,
@@ -45,7 +44,6 @@ from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
     from kvstore.extensions.backups.encryption import Keyring
-
 
 _LOG = logging.getLogger(__name__)
 
@@ -304,3 +302,34 @@ class Destination:
             raise CorruptBackupError(
                 f"backup {manifest.name} in {self.location} is corrupt: {error}; use another backup"
             ) from None
+
+
+# ---- encoding -----------------------------------------------------------------------------------
+# Streaming zstd compression with constant memory use.
+
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+
+def compress(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    compressor = zstd.ZstdCompressor(options={zstd.CompressionParameter.checksum_flag: 1})
+    for chunk in chunks:
+        yield compressor.compress(chunk)
+    yield compressor.flush()
+
+
+def decompress(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Decompresses exactly one frame. Raises CorruptBackupError."""
+    decompressor = zstd.ZstdDecompressor()
+    try:
+        for chunk in filter(None, chunks):
+            yield decompressor.decompress(chunk, CHUNK_BYTES)
+            while not (decompressor.needs_input or decompressor.eof):
+                yield decompressor.decompress(b"", CHUNK_BYTES)
+    except (EOFError, zstd.ZstdError) as error:
+        raise CorruptBackupError(f"decompression failed ({error})") from None
+    if not decompressor.eof or decompressor.unused_data:
+        raise CorruptBackupError("the compressed data is truncated or has trailing bytes")

@@ -9,8 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.extensions.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
-from kvstore.extensions.backups.objects import read_chunks
+from kvstore.extensions.backups.objects import (
+    BackupError,
+    MissingObjectError,
+    UnreadableObjectError,
+    read_chunks,
+)
 
 _PART: Final = ".part"
 _SYNC_BYTES: Final = 8 << 20

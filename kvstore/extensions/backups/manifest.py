@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from kvstore.extensions.backups.errors import CorruptBackupError, UnreadableObjectError
+from kvstore.extensions.backups.objects import CorruptBackupError, UnreadableObjectError
 
 SUFFIX: Final = ".json"
 MAX_MANIFEST_BYTES: Final = 1 << 20

@@ -14,8 +14,12 @@ from itertools import chain
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from kvstore.extensions.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
-from kvstore.extensions.backups.objects import MAX_READERS
+from kvstore.extensions.backups.objects import (
+    MAX_READERS,
+    BackupError,
+    MissingObjectError,
+    UnreadableObjectError,
+)
 
 try:
     import botocore.session

@@ -8,7 +8,7 @@ from kvstore.base.extension import CommandEntry, Extension
 
 EXTENSION = Extension(
     __name__,
-    component="component:configure",
+    component="service:configure",
     always_on=True,
     rpcs={"kvstore.diagnostics.v1.Diagnostics": {"admin": "Report"}},
     commands={

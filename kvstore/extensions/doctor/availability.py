@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
-from kvstore.extensions.doctor.latency import latency
-from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
+from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
 
 _SLOW_LINK_S: Final = 0.05
 _CLOCK_SKEW_S: Final = 1.0

@@ -10,7 +10,7 @@ from kvstore.extensions.doctor import availability, exposure, storage, usage
 from kvstore.extensions.doctor.findings import Check, Finding
 from kvstore.extensions.doctor.observations import ClusterObservation
 
-_LISTED: Final[Sequence[tuple[str, Check]]] = (
+_PARTS: Final[Sequence[tuple[str, Check]]] = (
     ("quorum", Check(availability.quorum, cluster_wide=True)),
     ("versions", Check(availability.versions)),
     ("disks", Check(storage.disks)),
@@ -25,7 +25,7 @@ _LISTED: Final[Sequence[tuple[str, Check]]] = (
     ("prefixes", Check(usage.prefixes, cluster_wide=True)),
     ("clients", Check(usage.clients)),
 )
-CHECKS: Final = {name: [it for other, it in _LISTED if other == name] for name, _ in _LISTED}
+CHECKS: Final = {name: [it for other, it in _PARTS if other == name] for name, _ in _PARTS}
 """The parts of each check, in the order of the report."""
 
 Results = dict[str, list[Finding]]

@@ -11,12 +11,16 @@ from typing import Any, Final
 
 from kvstore import __version__
 from kvstore.base.audit_events import AuditRules, service_rules
+from kvstore.base.extension import installed, prefix_flags
 from kvstore.base.prefix_sizes import PrefixSizes
+from kvstore.base.sanitize import without_credentials
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import diagnostics_pb2 as pb
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
 
@@ -113,3 +117,48 @@ class DiagnosticsService(GrpcService):
 
     async def _key_sizes(self, position: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
         return await self._node.reading(lambda view: view.key_sizes(position), linearizable=False)
+
+
+# ---- component ----------------------------------------------------------------------------------
+# Registers the Diagnostics service, and passes it the server flags without secrets.
+
+
+_PUBLIC_TEXT: Final = frozenset(
+    {
+        *("name", "datacenter", "metrics", "log-level", "feature-gates", "initial-cluster-state"),
+        *("auto-compaction-mode", "auto-compaction-retention"),
+        *("tls-min-version", "tls-max-version", "cipher-suites"),
+        *("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"),
+        *("listen-peer-urls", "listen-dns"),
+        *("advertise-client-urls", "initial-advertise-peer-urls"),
+        *(name for each in installed() for name in each.listeners),
+        *prefix_flags(),
+    }
+)
+"""The text flags whose values are reported. Any other, including a future one, is redacted."""
+
+
+def redacted_flags(settings: Settings) -> dict[str, str]:
+    """Returns the flags that have a value, as text."""
+    flags = {}
+    for name, value in settings.values.items():
+        if not isinstance(value, str | tuple):
+            flags[name] = str(value).lower()
+        elif value and name in _PUBLIC_TEXT:
+            items = (value,) if isinstance(value, str) else value
+            flags[name] = ",".join(map(without_credentials, items))
+        elif value and name in settings.explicit:
+            flags[name] = "<redacted>"
+    return flags
+
+
+def configure(settings: Settings, _notes: list[str]) -> Component:
+    """Returns the component, which is always enabled."""
+
+    def component(context: ComponentContext) -> None:
+        api = context.api
+        service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
+        service.flags = redacted_flags(settings)
+        service.register(api.table)
+
+    return component

@@ -6,8 +6,7 @@ from typing import Final
 
 from kvstore.cli.go_format import size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
-from kvstore.extensions.doctor.latency import latency
-from kvstore.extensions.doctor.observations import ClusterObservation
+from kvstore.extensions.doctor.observations import ClusterObservation, latency
 
 _SLOW_FSYNC_S: Final = 0.016
 """The first histogram bound above the recommended 10 ms."""

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple, TypeVar
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import service_of, to_eureka
 from kvstore.extensions.eureka.registry_view import (
@@ -31,6 +30,20 @@ from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.response_cache import CacheSection
 from kvstore.store.node.users import UserPermissions
+
+THROTTLE_FACTOR: Final = 19
+THROTTLE_MAX_S: Final = 1.0
+"""Building lists is limited to a twentieth of the time, so the delay is 19 times the work. A
+rebuild waits at most one second, and not at all after a second without work."""
+CACHED_LISTS_MAX: Final = 4
+"""Maximum number of lists that are kept although they are too large for the shared cache."""
+
+INLINE_BYTES_MAX: Final = 32 * 1024
+"""Larger responses are compressed in a thread."""
+CHUNK_BYTES: Final = 256 * 1024
+"""Larger lists are not copied for the HTTP fast path."""
+READY_WAIT_S: Final = 3.0
+"""How long a request waits for a starting member to load the registry."""
 
 __all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
 
@@ -86,7 +99,7 @@ class ListCache:
         """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
         time."""
         if not self._catalog.ready:
-            async with asyncio.timeout(limits.READY_WAIT_S):
+            async with asyncio.timeout(READY_WAIT_S):
                 await self._catalog.wait_ready()
         change_count = self._tracker.change_count
         if self._is_as_of(change_count):
@@ -139,7 +152,7 @@ class ListCache:
 
     def _store(self, key: tuple[str, ListVariant], body: Body) -> None:
         if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
-            if len(self._oversized) >= limits.CACHED_LISTS_MAX:
+            if len(self._oversized) >= CACHED_LISTS_MAX:
                 del self._oversized[next(iter(self._oversized))]
             self._oversized[key] = body
 
@@ -237,12 +250,12 @@ class ListCache:
             separator = form.separator
         body += envelope[1]
         # The fast path repeats only `bytes`, but copying a large list would block the event loop.
-        return bytes(body) if len(body) <= limits.CHUNK_BYTES else body
+        return bytes(body) if len(body) <= CHUNK_BYTES else body
 
     async def _encode(self, body: Body, variant: ListVariant) -> Body:
         if not variant.gzip:
             return body
-        if len(body) <= limits.INLINE_BYTES_MAX:
+        if len(body) <= INLINE_BYTES_MAX:
             return gzip_body(body)
         return await self._throttle.in_thread(lambda: gzip_body(body))
 
@@ -321,8 +334,8 @@ class Throttle(TimeSlice):
     def _count(self, cpu_s: float) -> None:
         now = perf_counter()
         # Idle time earns a limited amount of credit.
-        until = max(self._rest_until, now - limits.THROTTLE_MAX_S) + limits.THROTTLE_FACTOR * cpu_s
-        self._rest_until = min(until, now + limits.THROTTLE_MAX_S)
+        until = max(self._rest_until, now - THROTTLE_MAX_S) + THROTTLE_FACTOR * cpu_s
+        self._rest_until = min(until, now + THROTTLE_MAX_S)
 
     async def yield_to_loop(self) -> None:
         """Yields to the event loop. Time used by other tasks is not counted."""

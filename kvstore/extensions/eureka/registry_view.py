@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import app_of, to_eureka
 from kvstore.frontends.http.time_slicing import TimeSlice
@@ -29,6 +28,11 @@ from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.selection import HEALTHY
+
+WINDOW_S: Final = 180.0
+"""How long a change stays in the delta. Clients poll every 30 s."""
+CHANGES_MAX: Final = 10_000
+"""Maximum number of changes in a delta. Beyond that, the delta contains the full list."""
 
 
 def _status(instance: Instance, rule: StandbyRule | None) -> str:
@@ -174,7 +178,7 @@ class ChangeTracker:
                 for delta in ours:
                     self._pending[delta.name] = delta.before if delta.after is None else None
                 # Bound the backlog, because a list may never be requested.
-                self._needs_rebuild = len(self._pending) > limits.CHANGES_MAX
+                self._needs_rebuild = len(self._pending) > CHANGES_MAX
         if self._needs_rebuild:
             self._pending.clear()
         self.change_count += 1
@@ -198,14 +202,14 @@ class ChangeTracker:
                     await time_slice.yield_to_loop()
         self._prune(now)
         self._unpublished.clear()
-        is_complete = now - self._complete_since >= limits.WINDOW_S
+        is_complete = now - self._complete_since >= WINDOW_S
         never_expires = is_complete and not self._changes
         return RegistrySnapshot(
             self._catalog.revision,
             dict(self._applications),
             list(self._changes.values()),
             is_complete,
-            float("inf") if never_expires else now + limits.WINDOW_S / 4,
+            float("inf") if never_expires else now + WINDOW_S / 4,
             self.change_count,
         )
 
@@ -266,12 +270,12 @@ class ChangeTracker:
 
     def _prune(self, now: float) -> None:
         """Drops expired and excess changes, and empty applications."""
-        too_many = len(self._changes) - limits.CHANGES_MAX
+        too_many = len(self._changes) - CHANGES_MAX
         old = []
         for number, (key, change) in enumerate(self._changes.items()):
             if number < too_many:
                 self._complete_since = change.at
-            elif change.at >= now - limits.WINDOW_S:
+            elif change.at >= now - WINDOW_S:
                 break
             old.append(key)
         for key in old:

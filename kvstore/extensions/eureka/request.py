@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from aiohttp import web
 
 from kvstore.base.audit_notes import note_body
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.formats import JSON, XML, OutputFormat, negotiate_format
 from kvstore.extensions.eureka.lists import ListVariant
 from kvstore.extensions.eureka.model import STATUSES, MalformedRecordError, from_eureka, service_of
@@ -24,6 +23,9 @@ from kvstore.model.foreign_names import id_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.store.node.users import UserPermissions
+
+BODY_BYTES_MAX: Final = 256 * 1024
+"""Maximum size of a request body: four times the largest instance that the registry accepts."""
 
 _REPLICATION: Final = "x-netflix-discovery-replication"
 
@@ -94,7 +96,7 @@ class EurekaRequest(NamedTuple):
         """Parses the instance in the body. Raises `ApiError`, `BodyTooLargeError` or
         `ValidationError`."""
         form = self._body_form()
-        body = await read_body(self.request, limits.BODY_BYTES_MAX, self.callers.require_user)
+        body = await read_body(self.request, BODY_BYTES_MAX, self.callers.require_user)
         try:
             instance = from_eureka(await parse_body(body, read_json if form is JSON else read_xml))
         except MalformedRecordError as error:

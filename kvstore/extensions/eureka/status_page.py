@@ -8,7 +8,6 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.model import to_eureka
 from kvstore.extensions.eureka.registry_view import Application, ListedInstance
@@ -17,6 +16,9 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import DEFAULT_NAMESPACE
 from kvstore.registry.authorization import may_read
+
+PAGE_IDS_MAX: Final = 20
+"""Maximum number of instance IDs per application and status on the status page."""
 
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -81,9 +83,9 @@ def _row(application: Application) -> Iterator[str]:
     for listed in application.instances.values():
         by_status.setdefault(listed.status, []).append(listed)
     for status, group in sorted(by_status.items(), reverse=True):
-        named = ", ".join(map(_link, group[: limits.PAGE_IDS_MAX]))
-        more = f", and {len(group) - limits.PAGE_IDS_MAX} more"
-        more = more if len(group) > limits.PAGE_IDS_MAX else ""
+        named = ", ".join(map(_link, group[:PAGE_IDS_MAX]))
+        more = f", and {len(group) - PAGE_IDS_MAX} more"
+        more = more if len(group) > PAGE_IDS_MAX else ""
         kind = "up" if status == "UP" else "other"
         yield f"<div><b class={kind}>{escape(status)} ({len(group)})</b> {named}{more}</div>"
 

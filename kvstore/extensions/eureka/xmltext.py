@@ -12,8 +12,10 @@ from typing import Any, Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.model import AMAZON_CLASS, DEFAULT_CLASS, MalformedRecordError
+
+XML_DEPTH_MAX: Final = 8
+XML_ELEMENTS_MAX: Final = 4_096
 
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
@@ -74,7 +76,7 @@ def _parse(body: bytes) -> Element:
         nonlocal depth, elements
         depth += 1
         elements += 1
-        if depth > limits.XML_DEPTH_MAX or elements > limits.XML_ELEMENTS_MAX:
+        if depth > XML_DEPTH_MAX or elements > XML_ELEMENTS_MAX:
             raise MalformedRecordError("XML has too many elements")
         builder.start(tag, attributes)
 

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from kvstore.base.async_import import load
 from kvstore.errors import Code, EtcdError
+from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.extensions.tracing.settings import TracingConfig
 from kvstore.frontends.grpc.call import (
     Call,
     Method,

@@ -22,8 +22,8 @@ from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from prometheus_client import CollectorRegistry, Counter
 
+from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.requests import RequestTrace
-from kvstore.extensions.tracing.settings import TracingConfig
 from kvstore.store.node.stages import Stage
 
 _LOG = logging.getLogger(__name__)

@@ -1,6 +1,8 @@
-"""The flags for distributed tracing, which are etcd's."""
+"""The flags for distributed tracing, which are etcd's, and their values."""
 
 from __future__ import annotations
+
+from typing import Final, NamedTuple
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
@@ -41,3 +43,15 @@ TRACING_FLAGS: tuple[Flag, ...] = (
         aliases=("experimental-distributed-tracing-sampling-rate",),
     ),
 )
+
+
+MILLION: Final = 1_000_000
+
+
+class TracingConfig(NamedTuple):
+    """The values of the `--distributed-tracing-*` flags."""
+
+    address: str
+    service_name: str
+    instance_id: str
+    rate_per_million: int

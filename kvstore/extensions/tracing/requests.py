@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from random import random
 from typing import Final, Protocol
 
-from kvstore.extensions.tracing.settings import MILLION
+from kvstore.extensions.tracing.flags import MILLION
 from kvstore.store.node.stages import Stage
 
 MAX_STAGES: Final = 128

@@ -20,9 +20,9 @@ from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import AUTH_FAILED, NO_PASSWORD_USER, EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.auditing import API
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.messages import Request
 from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENTITIES
-from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
 from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.keys import prefix_end

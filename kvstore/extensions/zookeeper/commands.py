@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore import __version__
 from kvstore.extensions.zookeeper.connection import Listener
-from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.znodes import TreeView

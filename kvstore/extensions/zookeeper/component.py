@@ -6,15 +6,17 @@ import contextlib
 import importlib
 import os
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Final
 
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
-from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
-from kvstore.extensions.zookeeper.import_service import ZooKeeperService
-from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.server.binding import tls_wrapper
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
@@ -116,3 +118,23 @@ async def _serving(
         for bound, url in context.sockets[_FLAG]:
             listener.listen(bound, tls_wrapper(url, tls))
         yield
+
+
+class ZooKeeperService(GrpcService):
+    """Implements kvstore.zookeeper.v1.ZooKeeper."""
+
+    path = "/kvstore.zookeeper.v1.ZooKeeper/"
+
+    importer: Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]] | None = None
+    """Set once the member serves ZooKeeper clients."""
+
+    @rpc("ImportNodes")
+    async def import_nodes(
+        self, request: pb.ImportNodesRequest, _call: Call
+    ) -> pb.ImportNodesResponse:
+        """Writes nodes with the metadata that they have in another ensemble."""
+        if self.importer is None:
+            raise EtcdError(
+                Code.UNAVAILABLE, "kvstore: cannot import nodes: the member is starting; retry"
+            )
+        return await self.importer(request)

@@ -1,6 +1,8 @@
-"""The flags of the ZooKeeper API."""
+"""The flags and settings of the ZooKeeper API."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
@@ -52,3 +54,16 @@ ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
         is_extension=True,
     ),
 )
+
+
+@dataclass(frozen=True, slots=True)
+class ZooKeeperSettings:
+    """The values of the --zookeeper-… flags."""
+
+    prefix: bytes = b"/zookeeper/"
+    services_path: str = "/services"
+    """Where service instances are registered, or "" if they are not shared with the registry."""
+    user: str = ""
+    """The user of connections without a login or client certificate, or "" for none."""
+    min_timeout_ms: int = 4000
+    max_timeout_ms: int = 40_000

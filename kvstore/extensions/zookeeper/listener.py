@@ -13,9 +13,9 @@ from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.zookeeper.access import AccessPolicy
 from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
-from kvstore.extensions.zookeeper.settings import ZooKeeperSettings
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.store.node.node import Node
 

@@ -23,7 +23,7 @@ from kvstore.extensions.consul import limits as consul_limits
 from kvstore.extensions.consul import service_rows
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.eureka import app as eureka_app
-from kvstore.extensions.eureka import limits as eureka_limits
+from kvstore.extensions.eureka import lists as eureka_lists
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.context import ServerContext
@@ -326,7 +326,7 @@ async def compare(member: Member, target: Any, token: str) -> None:
 async def test_cached_responses_equal_uncached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rounds: int
 ) -> None:
-    monkeypatch.setattr(eureka_limits, "THROTTLE_FACTOR", 0)
+    monkeypatch.setattr(eureka_lists, "THROTTLE_FACTOR", 0)
     monkeypatch.setattr(consul_limits, "INLINE_RENDER_INSTANCES_MAX", 3)
     rng = random.Random(seed)
     async with serving(tmp_path) as member:

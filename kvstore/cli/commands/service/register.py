@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session, read_input
-from kvstore.cli.exits import bad_args
+from kvstore.cli.exits import bad_args, termination_interrupts
 from kvstore.cli.options import DURATION, CleanUpCommand
 from kvstore.cli.service_output import parse
 from kvstore.cli.service_output.arguments import namespace_option, service_argument
@@ -22,7 +22,6 @@ from kvstore.cli.service_output.present import (
     print_result,
 )
 from kvstore.cli.service_output.times import whole_seconds
-from kvstore.cli.signals import termination_interrupts
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import Check, Instance, to_json
 from kvstore.model.addresses import is_wildcard

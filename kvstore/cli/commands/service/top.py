@@ -17,8 +17,7 @@ from kvstore.cli.service_output.columns import Style
 from kvstore.cli.service_output.frame import draw, services_table
 from kvstore.cli.service_output.present import now_ms, show_json
 from kvstore.cli.service_output.times import format_time
-from kvstore.cli.service_output.top_model import ServiceRow, TopModel
-from kvstore.cli.service_output.top_state import TopState, handle_key, visible
+from kvstore.cli.service_output.top_state import ServiceRow, TopModel, TopState, handle_key, visible
 from kvstore.cli.top_common import LiveCommand, is_live, text_options
 from kvstore.client.registry.values import Health, Selection
 

@@ -20,11 +20,11 @@ from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.extensions.audit import file, log
 from kvstore.extensions.audit.component import configure_audit
 from kvstore.extensions.audit.file import AuditFile
+from kvstore.extensions.audit.flags import AuditSettings
 from kvstore.extensions.audit.http_requests import describe
 from kvstore.extensions.audit.log import DENIALS_PER_SECOND, AuditLog, PrefixFilter, encode_fields
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES
 from kvstore.extensions.audit.rpcs import install_auditing, keys_and_leases, revisions
-from kvstore.extensions.audit.settings import AuditSettings
 from kvstore.frontends.grpc.authentication import LoginNotAppliedError
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable, UnaryMethod

@@ -17,9 +17,9 @@ import pytest
 from kvstore.extensions.backups.destination import Destination, open_destination
 from kvstore.extensions.backups.directory import DirectoryStore
 from kvstore.extensions.backups.encryption import Keyring
-from kvstore.extensions.backups.errors import BackupError, CorruptBackupError
 from kvstore.extensions.backups.job_process import run_job
 from kvstore.extensions.backups.manifest import Manifest, new_name
+from kvstore.extensions.backups.objects import BackupError, CorruptBackupError
 from kvstore.extensions.backups.selection import latest_of, of_one_cluster
 from tests.support.time_limits import within_s
 from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot

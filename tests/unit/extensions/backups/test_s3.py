@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.extensions.backups.destination import Destination, open_destination
-from kvstore.extensions.backups.errors import BackupError, CorruptBackupError, MissingObjectError
 from kvstore.extensions.backups.manifest import new_name
+from kvstore.extensions.backups.objects import BackupError, CorruptBackupError, MissingObjectError
 from tests.support.command import kvstore
 from tests.support.s3 import AWS_ENVIRONMENT, S3Server, s3_server
 from tests.support.s3_proxy import Cut, s3_proxy

@@ -12,10 +12,9 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.formats import JSON
 from kvstore.extensions.eureka.lists import ListCache, ListVariant
-from kvstore.extensions.eureka.registry_view import ChangeTracker
+from kvstore.extensions.eureka.registry_view import WINDOW_S, ChangeTracker
 from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.registry.catalog import (
@@ -121,7 +120,7 @@ def instance(service: int, number: int, status: Status = Status.UP) -> Instance:
 @on_loop
 @pytest.mark.parametrize("seed", range(3))
 async def test_client_caches_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "THROTTLE_FACTOR", 0)
+    monkeypatch.setattr("kvstore.extensions.eureka.lists.THROTTLE_FACTOR", 0)
     rng = random.Random(seed)
     fake = FakeCatalog()
     members = [fake.start(), fake.start()]
@@ -170,12 +169,12 @@ async def test_incomplete_change_log_returns_full_list() -> None:
     assert before.full_fetches == 2, "the count mismatch must trigger a refetch"
 
     # Later, the delta contains only the changes, and eventually nothing.
-    fake.now += limits.WINDOW_S + 1
+    fake.now += WINDOW_S + 1
     fake.put(instance(1, 1))
     delta = await before._list("apps/delta")
     assert [each["name"] for each in delta["application"]] == ["APP1"]
     await before.catch_up()
-    fake.now += 2 * limits.WINDOW_S
+    fake.now += 2 * WINDOW_S
     delta = await before._list("apps/delta")
     assert delta["application"] == []
     assert delta["apps__hashcode"] == before.statuses == "UP_6_"
@@ -183,11 +182,11 @@ async def test_incomplete_change_log_returns_full_list() -> None:
 
 @on_loop
 async def test_change_log_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CHANGES_MAX", 4)
+    monkeypatch.setattr("kvstore.extensions.eureka.registry_view.CHANGES_MAX", 4)
     fake = FakeCatalog()
     lists = fake.start()
     await lists.newest()
-    fake.now += limits.WINDOW_S
+    fake.now += WINDOW_S
     client = DirectClientCache(lists)
     fake.put(instance(0, 0))
     await client.fetch()
