@@ -71,18 +71,18 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
     """
     from kvstore.security.pki_directory import PkiDirectory
 
-    folder = PkiDirectory(directory)
+    pki = PkiDirectory(directory)
     with _file_errors():
         all_hosts = _hosts(
-            folder, hosts, interactive=sys.stdin.isatty() and session.output_format == "simple"
+            pki, hosts, interactive=sys.stdin.isatty() and session.output_format == "simple"
         )
-        steps = folder.prepare(all_hosts, renew=renew)
-    _print_steps(session, steps)
+        actions = pki.prepare(all_hosts, renew=renew)
+    _print_actions(session, actions)
     if session.output_format == "simple":
-        if any(each.done == "renewed" for each in steps):
+        if any(each.done == "renewed" for each in actions):
             click.echo("\nRunning servers load the new files automatically for new connections.")
-        _print_server_example(folder)
-        _print_client_example(folder, "client")
+        _print_server_example(pki)
+        _print_client_example(pki, "client")
 
 
 @cert.command(examples=("kvstore cert user alice", "kvstore cert user root certs"))
@@ -98,12 +98,12 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
     """
     from kvstore.security.pki_directory import PkiDirectory
 
-    folder = PkiDirectory(directory)
+    pki = PkiDirectory(directory)
     with _file_errors():
-        step = folder.user(name, renew=renew)
-    _print_steps(session, [step])
+        action = pki.user(name, renew=renew)
+    _print_actions(session, [action])
     if session.output_format == "simple":
-        _print_client_example(folder, step.path.stem)
+        _print_client_example(pki, action.path.stem)
 
 
 @cert.command(examples=("kvstore cert revoke certs/user-alice.pem",))
@@ -160,12 +160,12 @@ def _file_errors() -> Iterator[None]:
         raise CliError(str(error)) from None
 
 
-def _hosts(folder: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
+def _hosts(pki: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
     """Returns the hosts to put in server certificates, always including the loopback names."""
     from kvstore.security.certificates import normalize_host
     from kvstore.security.hosts import LOOPBACK, local_hosts
 
-    existing = folder.hosts()
+    existing = pki.hosts()
     if not requested and existing:
         return existing
     if not requested:
@@ -188,14 +188,14 @@ def _print_json(value: Any) -> None:
     click.echo(json.dumps(value))
 
 
-def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
+def _print_actions(session: Session, actions: Sequence[CertificateAction]) -> None:
     from kvstore.security.pki_directory import hosts_of
 
     if session.output_format == "json":
-        _print_json([{"file": str(each.path), "done": each.done} for each in steps])
+        _print_json([{"file": str(each.path), "done": each.done} for each in actions])
         return
-    width = max(len(str(each.path)) for each in steps)
-    for each in steps:
+    width = max(len(str(each.path)) for each in actions)
+    for each in actions:
         hosts = ", ".join(hosts_of(each.certificate))
         action = "created" if each.done == "made" else each.done
         click.echo(
@@ -204,7 +204,7 @@ def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
         )
 
 
-def _print_server_example(folder: PkiDirectory) -> None:
+def _print_server_example(pki: PkiDirectory) -> None:
     from kvstore.security.pki_directory import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
     from kvstore.server.local import own_command
 
@@ -213,9 +213,9 @@ def _print_server_example(folder: PkiDirectory) -> None:
         return (
             f"    --listen-{prefix.rstrip('-') or 'client'}-urls=https://localhost:{port}"
             f" --{advertise}=https://localhost:{port} \\\n"
-            f"    --{prefix}cert-file={_shell_quote(folder.certificate(name))}"
-            f" --{prefix}key-file={_shell_quote(folder.key(name))}"
-            f" --{prefix}trusted-ca-file={_shell_quote(folder.certificate(authority))}"
+            f"    --{prefix}cert-file={_shell_quote(pki.certificate(name))}"
+            f" --{prefix}key-file={_shell_quote(pki.key(name))}"
+            f" --{prefix}trusted-ca-file={_shell_quote(pki.certificate(authority))}"
         )
 
     click.echo(
@@ -227,14 +227,14 @@ def _print_server_example(folder: PkiDirectory) -> None:
     )
 
 
-def _print_client_example(folder: PkiDirectory, stem: str) -> None:
+def _print_client_example(pki: PkiDirectory, stem: str) -> None:
     from kvstore.security.pki_directory import CLIENTS_AUTHORITY
     from kvstore.server.local import own_command
 
     click.echo(
         f"\nTo connect a client:\n  {own_command()} --endpoints=https://localhost:2379 "
-        f"--cacert={_shell_quote(folder.certificate(CLIENTS_AUTHORITY))} "
-        f"--cert={_shell_quote(folder.certificate(stem))} --key={_shell_quote(folder.key(stem))} "
+        f"--cacert={_shell_quote(pki.certificate(CLIENTS_AUTHORITY))} "
+        f"--cert={_shell_quote(pki.certificate(stem))} --key={_shell_quote(pki.key(stem))} "
         "endpoint health"
     )
 

@@ -49,43 +49,43 @@ class Size(NamedTuple):
     height: int
 
 
-def draw(board: TopModel, state: TopState, size: Size, now_ms: int, *, colors: bool) -> list[str]:
+def draw(model: TopModel, state: TopState, size: Size, now_ms: int, *, colors: bool) -> list[str]:
     """Returns exactly `size.height` lines, each at most `size.width` columns wide."""
     style = Style(colors, size.width)
-    visible_rows = visible(board.rows(), state)
-    head = [*_title(board, visible_rows, style, now_ms), *_notes(board, style)]
-    changes = _changes(board, state, style, min(_CHANGES_MAX, size.height // 3))
+    visible_rows = visible(model.rows(), state)
+    head = [*_title(model, visible_rows, style, now_ms), *_notes(model, style)]
+    changes = _changes(model, state, style, min(_CHANGES_MAX, size.height // 3))
     foot = _footer(state, style)
     space = max(size.height - len(head) - len(changes) - 1, 2)
     if state.opened is not None:
-        body = _instances(board, state, style, space, now_ms)
+        body = _instances(model, state, style, space, now_ms)
     else:
-        body = _services(board, visible_rows, state, style, space, now_ms)
+        body = _services(model, visible_rows, state, style, space, now_ms)
     blank = [""] * (space - len(body))
     return [*head, *body, *blank, *changes, foot][: size.height]
 
 
-def _title(board: TopModel, rows: Sequence[ServiceRow], style: Style, now_ms: int) -> Iterator[str]:
+def _title(model: TopModel, rows: Sequence[ServiceRow], style: Style, now_ms: int) -> Iterator[str]:
     total = sum(row.instances for row in rows)
     routable = sum(row.routable for row in rows)
     left = f"services: {len(rows)}   instances: {total}   routable: {routable}"
-    if not board.loaded:
+    if not model.loaded:
         left = "loading"
-    right = f"revision {board.revision}   {clock(now_ms)} UTC"
+    right = f"revision {model.revision}   {clock(now_ms)} UTC"
     gap = max(style.width - width_of(left) - width_of(right), 3)
     yield style.colorize(truncate(left + " " * gap + right, style.width), BOLD)
 
 
-def _notes(board: TopModel, style: Style) -> Iterator[str]:
+def _notes(model: TopModel, style: Style) -> Iterator[str]:
     notes = []
-    if board.no_leader:
+    if model.no_leader:
         notes.append("the member has no leader: data may be stale, and expiry is paused")
     notes += [
         (
             f"{_display_name(row.name)}: self-preservation holds {row.stale} of {row.instances} "
             f"(kvstore service self-preservation confirm|lift {row.name.service})"
         )
-        for row in sorted(board.rows())
+        for row in sorted(model.rows())
         if row.stale
     ]
     if len(notes) > _NOTES_MAX:
@@ -154,7 +154,7 @@ def _bar(row: ServiceRow) -> Cell:
 
 
 def _services(
-    board: TopModel,
+    model: TopModel,
     visible_rows: Sequence[ServiceRow],
     state: TopState,
     style: Style,
@@ -163,7 +163,7 @@ def _services(
 ) -> list[str]:
     if not visible_rows:
         word = "no services registered" if not state.name_filter else "no services match the filter"
-        return [style.colorize(word if board.loaded else "", DIM)]
+        return [style.colorize(word if model.loaded else "", DIM)]
     names = [row.name for row in visible_rows]
     selected = names.index(state.selected) if state.selected in names else -1
     # Scroll to keep the selected row visible. The heading takes one line.
@@ -182,10 +182,10 @@ def _services(
 
 
 def _instances(
-    board: TopModel, state: TopState, style: Style, space: int, now_ms: int
+    model: TopModel, state: TopState, style: Style, space: int, now_ms: int
 ) -> list[str]:
     assert state.opened is not None
-    members = board.instances(state.opened)
+    members = model.instances(state.opened)
     if not members:
         return [style.colorize(f"{_display_name(state.opened)} has no instances left", DIM)]
     first = max(0, min(state.first, len(members) - (space - 2)))
@@ -197,10 +197,10 @@ def _instances(
     return [_clipped(line, style) for line in lines]
 
 
-def _changes(board: TopModel, state: TopState, style: Style, space: int) -> list[str]:
+def _changes(model: TopModel, state: TopState, style: Style, space: int) -> list[str]:
     events = [
         (when, event)
-        for when, event in board.changes
+        for when, event in model.changes
         if state.opened is None or event.instance.name.of == state.opened
     ][-max(space - 1, 0) :]
     rule = "── recent changes "

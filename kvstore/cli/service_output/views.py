@@ -180,20 +180,20 @@ def service_notes(result: ServicesResult) -> Iterator[str]:
     yield from _header_notes(result.header)
 
 
-def self_preservation_note(name: ServiceName, guard: SelfPreservationState) -> str:
+def self_preservation_note(name: ServiceName, state: SelfPreservationState) -> str:
     """Describes a service's self-preservation state and how to end it."""
     option = "" if name.namespace == "default" else f" -n {name.namespace}"
     return (
-        f"{name.service}: {guard.held} of {guard.total} instances missed their heartbeats "
-        f"together; self-preservation holds their status until {clock(guard.until_ms)} UTC (run "
+        f"{name.service}: {state.held} of {state.total} instances missed their heartbeats "
+        f"together; self-preservation holds their status until {clock(state.until_ms)} UTC (run "
         f"`kvstore service self-preservation confirm {name.service}{option}` if they are gone, or "
         "`lift` to resume normal expiry)"
     )
 
 
-def _invalid_entry_notes(strays: Sequence[InvalidEntry]) -> Iterator[str]:
-    for stray in strays:
-        yield f"key {stray.key} is not a valid instance: {stray.problem}"
+def _invalid_entry_notes(entries: Sequence[InvalidEntry]) -> Iterator[str]:
+    for entry in entries:
+        yield f"key {entry.key} is not a valid instance: {entry.problem}"
 
 
 def _header_notes(header: RegistryHeader) -> Iterator[str]:
@@ -209,13 +209,13 @@ def self_preservation_table(held: Iterable[tuple[ServiceName, SelfPreservationSt
             [
                 name.namespace,
                 name.service,
-                Cell(guard.state, STALE),
-                str(guard.held),
-                str(guard.total),
-                format_time(guard.since_ms),
-                format_time(guard.until_ms),
+                Cell(preservation.state, STALE),
+                str(preservation.held),
+                str(preservation.total),
+                format_time(preservation.since_ms),
+                format_time(preservation.until_ms),
             ]
-            for name, guard in held
+            for name, preservation in held
         ],
     )
 

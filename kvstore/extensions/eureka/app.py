@@ -70,23 +70,23 @@ class _Router(HttpApi):
     def __init__(self, context: ServerContext, lists: ListCache) -> None:
         self._clock = context.node.wall_ms
         self._logins = LoginCache(context.authenticator, context.calls)
-        self._callers = context.authenticator
+        self._authenticator = context.authenticator
         self.users = context.node.users
         self._cross_origin = OriginPolicy(context)
         self._page = {"GET": StatusPage(context, lists).show}
         read = ReadEndpoints(context.registry.catalog, lists)
-        change = WriteEndpoints(context)
+        write = WriteEndpoints(context)
         self._routes: Routes = {
             ("apps",): {"GET": read.all_applications},
             ("apps", "delta"): {"GET": read.delta},
-            ("apps", _ANY): {"GET": read.application, "POST": change.register},
+            ("apps", _ANY): {"GET": read.application, "POST": write.register},
             ("apps", _ANY, _ANY): {
                 "GET": read.instance,
-                "PUT": change.renew,
-                "DELETE": change.cancel,
+                "PUT": write.renew,
+                "DELETE": write.cancel,
             },
-            ("apps", _ANY, _ANY, "status"): {"PUT": change.override, "DELETE": change.release},
-            ("apps", _ANY, _ANY, "metadata"): {"PUT": change.annotate},
+            ("apps", _ANY, _ANY, "status"): {"PUT": write.override, "DELETE": write.release},
+            ("apps", _ANY, _ANY, "metadata"): {"PUT": write.annotate},
             ("instances", _ANY): {"GET": read.instance_by_id},
             ("vips", _ANY): {"GET": read.at_vip},
             ("svips", _ANY): {"GET": partial(read.at_vip, secure=True)},
@@ -126,7 +126,7 @@ class _Router(HttpApi):
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
         self._cross_origin.check(request)
         permissions = await self._logins.authenticate(request)
-        return await handler(EurekaRequest(request, permissions, self._callers), *names)
+        return await handler(EurekaRequest(request, permissions, self._authenticator), *names)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
         """Returns the path's handlers by method, and the names in the path."""
@@ -188,12 +188,12 @@ class ReadEndpoints:
         """`dependency` is the data that was searched for `entry`."""
         if entry is None or entry.instance is None or not may_read(req.permissions, entry.name.of):
             raise ApiError(HTTPStatus.NOT_FOUND, f"instance {id_} not found")
-        form, gzip, _ = req.variant
-        key = entry.name, dependency, form, gzip
+        output_format, gzip, _ = req.variant
+        key = entry.name, dependency, output_format, gzip
         body = self._cache.get(key)
         if body is None:
-            start, end = form.instance_envelope
-            body = start + form.instance(to_eureka(entry.instance)) + end
+            start, end = output_format.instance_envelope
+            body = start + output_format.instance(to_eureka(entry.instance)) + end
             body = gzip_body(body) if gzip else body
             self._cache.put(key, body, len(body), (dependency,))
         return _respond(req, ListBody(body, self._cache.validator(key, body)))
@@ -207,6 +207,6 @@ class ReadEndpoints:
 
 def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
     """Builds the response for a body that is already in the client's format and encoding."""
-    form, gzip, _ = req.variant
+    output_format, gzip, _ = req.variant
     offer(req.request, body.is_current)
-    return respond(form, body.data, gzip=gzip)
+    return respond(output_format, body.data, gzip=gzip)

@@ -57,7 +57,7 @@ _SNAPSHOT: Final = "eureka snapshot"
 class ListVariant(NamedTuple):
     """The variant of a list that a client requests."""
 
-    form: OutputFormat
+    output_format: OutputFormat
     gzip: bool
     permissions: UserPermissions | None
     """The client's permissions; None means unrestricted. Clients of the same user share one
@@ -168,8 +168,8 @@ class ListCache:
                 await self._throttle.yield_to_loop()
         version = str(state.revision) if is_delta else "1"
         parts = _changed(state, readable, variant.permissions) if is_delta else _all(readable)
-        envelope = variant.form.applications(version, _statuses(counts))
-        return await self._assemble(variant.form, parts, envelope)
+        envelope = variant.output_format.applications(version, _statuses(counts))
+        return await self._assemble(variant.output_format, parts, envelope)
 
     async def application(self, name: str, variant: ListVariant) -> ListBody | None:
         """Returns all instances of an application, or None if there are none.
@@ -186,7 +186,7 @@ class ListCache:
             body = await self._build_application(service, name, variant)
             return body, len(body)
 
-        key = service, name.upper(), variant.form, variant.gzip
+        key = service, name.upper(), variant.output_format, variant.gzip
         body = await self._cache.load(key, (service,), build)
         return ListBody(body, self._cache.validator(key, body)) if body else None
 
@@ -203,8 +203,10 @@ class ListCache:
         instances = [listed for each in found for listed in each.instances.values()]
         async with self._lock:
             with self._throttle:
-                envelope = variant.form.application_envelope
-                body = await self._assemble(variant.form, [(display_name, instances)], envelope)
+                envelope = variant.output_format.application_envelope
+                body = await self._assemble(
+                    variant.output_format, [(display_name, instances)], envelope
+                )
                 return await self._encode(body, variant)
 
     async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
@@ -216,8 +218,8 @@ class ListCache:
                 if serving:
                     found.append((each.name, serving))
                     counts.update(listed.status for listed in serving)
-        envelope = variant.form.applications("-1", _statuses(counts))
-        return await self._assemble(variant.form, found, envelope)
+        envelope = variant.output_format.applications("-1", _statuses(counts))
+        return await self._assemble(variant.output_format, found, envelope)
 
     async def _serving(
         self, application: Application, vip: str, *, secure: bool
@@ -231,23 +233,23 @@ class ListCache:
         return found
 
     async def _assemble(
-        self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
+        self, output_format: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
     ) -> Body:
         """Assembles a list, yielding to the event loop periodically."""
         body = bytearray(envelope[0])
         separator = b""
         for name, members in parts:
-            start, end = form.application(name)
+            start, end = output_format.application(name)
             body += separator + start
             separator = b""
             for member in members:
                 body += separator
-                body += member.text(form)
-                separator = form.separator
+                body += member.text(output_format)
+                separator = output_format.separator
                 if self._throttle.expired:
                     await self._throttle.yield_to_loop()
             body += end
-            separator = form.separator
+            separator = output_format.separator
         body += envelope[1]
         # The fast path repeats only `bytes`, but copying a large list would block the event loop.
         return bytes(body) if len(body) <= CHUNK_BYTES else body
@@ -271,16 +273,16 @@ def _all(applications: Iterable[Application]) -> Iterable[Part]:
 
 
 def _changed(
-    state: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
+    snapshot: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
 ) -> Iterable[Part]:
     """Returns the entries of a delta. If the change log is incomplete, includes every current
     instance."""
     changed: dict[str, list[ListedInstance | InstanceChange]] = {}
-    if not state.is_complete:
+    if not snapshot.is_complete:
         for application in readable:
             changed.setdefault(application.name, []).extend(application.instances.values())
-    for change in state.changes:
-        if (change.removed or state.is_complete) and may_read(
+    for change in snapshot.changes:
+        if (change.removed or snapshot.is_complete) and may_read(
             permissions, change.listed.entry.name.of
         ):
             changed.setdefault(change.listed.app, []).append(change)

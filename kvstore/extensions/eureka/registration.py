@@ -30,7 +30,7 @@ class WriteEndpoints:
     def __init__(self, context: ServerContext) -> None:
         self._node = context.node
         self._registry = context.registry
-        self._callers = context.authenticator
+        self._authenticator = context.authenticator
 
     async def register(self, req: EurekaRequest, app: str) -> web.StreamResponse:
         """POST apps/APP"""
@@ -104,7 +104,7 @@ class WriteEndpoints:
         A heartbeat does not go through the log, so this is its only permission check.
         """
         note_instance(name)
-        if not self._callers.enabled:
+        if not self._authenticator.enabled:
             return False
         with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
             await self._node.linearize()
@@ -188,10 +188,10 @@ def _must_register(instance: Instance, client_dirty_ms: int | None) -> bool:
 
 async def _conflict(req: EurekaRequest, instance: Instance) -> web.StreamResponse:
     """Builds the 409 response that gives a replicating server the newer state."""
-    form = req.variant.form
-    start, end = form.instance_envelope
-    body = start + form.instance(to_eureka(instance)) + end
-    response = respond(form, body)
+    output_format = req.variant.output_format
+    start, end = output_format.instance_envelope
+    body = start + output_format.instance(to_eureka(instance)) + end
+    response = respond(output_format, body)
     response.set_status(HTTPStatus.CONFLICT)
     return response
 

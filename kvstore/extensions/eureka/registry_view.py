@@ -57,11 +57,11 @@ class ListedInstance:
         """The instance's VIP addresses and secure VIP addresses, computed on first use."""
         self._serialized: dict[OutputFormat, bytes] = {}
 
-    def text(self, form: OutputFormat) -> bytes:
+    def text(self, output_format: OutputFormat) -> bytes:
         """Returns the serialized record."""
-        text = self._serialized.get(form)
+        text = self._serialized.get(output_format)
         if text is None:
-            text = self._serialized[form] = form.instance(
+            text = self._serialized[output_format] = output_format.instance(
                 {**to_eureka(self.entry.valid_instance), "status": self.status}
             )
         return text
@@ -78,14 +78,16 @@ class InstanceChange:
         self.removed = removed
         self._serialized: dict[OutputFormat, bytes] = {}
 
-    def text(self, form: OutputFormat) -> bytes:
+    def text(self, output_format: OutputFormat) -> bytes:
         """Returns the serialized record, marked as DELETED if the instance was removed."""
         if not self.removed:
-            return self.listed.text(form)
-        text = self._serialized.get(form)
+            return self.listed.text(output_format)
+        text = self._serialized.get(output_format)
         if text is None:
             record = to_eureka(self.listed.entry.valid_instance)
-            text = self._serialized[form] = form.instance({**record, "actionType": "DELETED"})
+            text = self._serialized[output_format] = output_format.instance(
+                {**record, "actionType": "DELETED"}
+            )
         return text
 
 

@@ -52,16 +52,16 @@ class EurekaRequest(NamedTuple):
 
     request: web.Request
     permissions: UserPermissions | None
-    callers: HttpAuthenticator
+    authenticator: HttpAuthenticator
 
     @property
     def variant(self) -> ListVariant:
         """The requested format and encoding. Raises `ApiError` if the client accepts neither JSON
         nor XML."""
-        form = negotiate_format(",".join(self.request.headers.getall("Accept", ())))
-        if form is None:
+        output_format = negotiate_format(",".join(self.request.headers.getall("Accept", ())))
+        if output_format is None:
             raise ApiError(HTTPStatus.NOT_ACCEPTABLE, "responses are available only as JSON or XML")
-        return ListVariant(form, accepts_gzip(self.request), self.permissions)
+        return ListVariant(output_format, accepts_gzip(self.request), self.permissions)
 
     @property
     def is_replication(self) -> bool:
@@ -95,16 +95,18 @@ class EurekaRequest(NamedTuple):
     async def instance(self) -> Instance:
         """Parses the instance in the body. Raises `ApiError`, `BodyTooLargeError` or
         `ValidationError`."""
-        form = self._body_form()
-        body = await read_body(self.request, BODY_BYTES_MAX, self.callers.require_user)
+        output_format = self._body_format()
+        body = await read_body(self.request, BODY_BYTES_MAX, self.authenticator.require_user)
         try:
-            instance = from_eureka(await parse_body(body, read_json if form is JSON else read_xml))
+            instance = from_eureka(
+                await parse_body(body, read_json if output_format is JSON else read_xml)
+            )
         except MalformedRecordError as error:
-            raise parse_error(form, str(error)) from None
+            raise parse_error(output_format, str(error)) from None
         note_body(instance._asdict())
         return instance
 
-    def _body_form(self) -> OutputFormat:
+    def _body_format(self) -> OutputFormat:
         kind = content_type(self.request)
         if is_json(kind):
             return JSON

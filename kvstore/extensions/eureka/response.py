@@ -39,14 +39,14 @@ class RawBodyError(ApiError):
         self.content_type = content_type
 
 
-def parse_error(form: OutputFormat, reason: str) -> ApiError:
+def parse_error(output_format: OutputFormat, reason: str) -> ApiError:
     """Returns the error for a request body that is not a valid instance."""
     what = "cannot parse request body"
-    if form is JSON:
+    if output_format is JSON:
         text = json.dumps({"error": what, "reason": reason})
     else:
         text = f"<error><message>{what}</message><reason>{text_xml(reason)}</reason></error>"
-    return RawBodyError(HTTPStatus.BAD_REQUEST, text, form.content_type)
+    return RawBodyError(HTTPStatus.BAD_REQUEST, text, output_format.content_type)
 
 
 def to_api_error(error: EtcdError) -> ApiError:
@@ -87,9 +87,11 @@ def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
     return web.Response(status=status)
 
 
-def respond(form: OutputFormat, body: bytes | bytearray, *, gzip: bool = False) -> web.Response:
+def respond(
+    output_format: OutputFormat, body: bytes | bytearray, *, gzip: bool = False
+) -> web.Response:
     """Builds a response with a body in the given format."""
-    headers = {"Content-Type": form.content_type, "Vary": "Accept, Accept-Encoding"}
+    headers = {"Content-Type": output_format.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"
     return web.Response(body=body, headers=headers)

@@ -70,7 +70,7 @@ class _InteractiveView:
 
     def __init__(self, watch: RegistryWatch) -> None:
         self._watch = watch
-        self._board = TopModel()
+        self._model = TopModel()
         self._lock = threading.Lock()
         self._failed: Exception | None = None
         self._ended = False
@@ -87,7 +87,7 @@ class _InteractiveView:
             drawn_at = 0.0
             while not (state.ended or self._ended):
                 with self._lock:
-                    frame = draw(self._board, state, terminal.size, now_ms(), colors=colors)
+                    frame = draw(self._model, state, terminal.size, now_ms(), colors=colors)
                 terminal.draw(frame)
                 drawn_at = time.monotonic()
                 keys = terminal.keys(_TICK_S)
@@ -95,7 +95,7 @@ class _InteractiveView:
                     break
                 for key in keys:
                     with self._lock:
-                        rows = visible(self._board.rows(), state)
+                        rows = visible(self._model.rows(), state)
                     state = handle_key(state, key, rows)
                 if not keys:
                     self._throttle(drawn_at)
@@ -116,7 +116,7 @@ class _InteractiveView:
         try:
             for update in self._watch:
                 with self._lock:
-                    self._board.apply(update, now_ms())
+                    self._model.apply(update, now_ms())
                 wake()
         except Exception as error:  # re-raised in the main thread
             self._failed = error
@@ -127,28 +127,28 @@ class _InteractiveView:
 def _print_reports(
     session: Session, watch: RegistryWatch, interval_s: float, count: int | None
 ) -> None:
-    board = TopModel()
+    model = TopModel()
     printed = 0
     while count is None or printed < count:
         # The first update is a snapshot, which is already available if the watch was created.
         deadline = time.monotonic() + (interval_s if printed else 0.0)
-        while not board.loaded or time.monotonic() < deadline:
-            remaining = deadline - time.monotonic() if board.loaded else None
+        while not model.loaded or time.monotonic() < deadline:
+            remaining = deadline - time.monotonic() if model.loaded else None
             update = watch.get(remaining if remaining is None else max(remaining, 0.0))
             if update is not None:
-                board.apply(update, now_ms())
+                model.apply(update, now_ms())
             elif remaining is None:
                 return
-        _print_report(session, board)
+        _print_report(session, model)
         printed += 1
 
 
-def _print_report(session: Session, board: TopModel) -> None:
-    rows = visible(board.rows(), TopState())
+def _print_report(session: Session, model: TopModel) -> None:
+    rows = visible(model.rows(), TopState())
     if session.output_format == "json":
         show_json([_to_json(row) for row in rows])
         return
-    emit((f"{format_time(now_ms())}  revision {board.revision}",))
+    emit((f"{format_time(now_ms())}  revision {model.revision}",))
     emit(services_table(rows, Style(), now_ms()) if rows else ("no services registered",))
 
 
