@@ -75,6 +75,11 @@ class LazyGroup(click.Group):
             command = error.ctx.command if error.ctx is not None else None
             raise with_exit_code(error, getattr(command, "usage_exit_code", code)) from None
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands before the flags."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands by section, using only the table so that --help imports none of
         them."""

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client import Client, CompactedError
 from kvstore.client.registry import Instance
+from tests.support.builds import environment
 from tests.support.command import kvstore
 from tests.support.servers import KVSTORE, Cluster, Server, free_ports, make_cluster
 from tests.support.time_limits import until
@@ -260,3 +261,39 @@ def test_save_to_a_destination_records_the_cluster_and_revision(tmp_path: Path) 
     assert int(listed["cluster_id"], 16) == header["cluster_id"]
     status = json.loads(kvstore("snapshot", "status", saved, keys, "-wjson"))
     assert status["revision"] == listed["revision"] == header["revision"]
+
+
+@pytest.mark.slow
+def test_files_need_no_extension(tmp_path: Path) -> None:
+    code = (
+        "import sys; from kvstore.cli.main import main; "
+        "sys.modules['kvstore.extensions'] = None; main()"
+    )
+
+    def run(*words: str) -> str:
+        command = [
+            sys.executable,
+            "-c",
+            code,
+            f"--endpoints={cluster.endpoints}",
+            "snapshot",
+            *words,
+        ]
+        done = subprocess.run(command, capture_output=True, text=True, env=environment())
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    file = str(tmp_path / "backup.db")
+    with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
+        for key in ("/app/a", "/consul/kv/a", "/kvstore/gateway/plans/a"):
+            client.put(key, "saved")
+        revision = client.put("/app/a", "later").header.revision
+        run("save", file)
+        client.delete("/", prefix=True)
+        run("restore-prefix", file, "--prefix=/", f"--to-revision={revision - 1}")
+        internal = run("restore-prefix", file, "--prefix=/kvstore/gateway/")
+        assert "belongs to an extension that is not installed" in internal
+        assert [(kv.key, kv.value) for kv in client.get_prefix("/")] == [(b"/app/a", b"saved")]
+    assert f", {revision}, " in run("status", file)
+    assert f"Restored revision {revision} " in run("restore", file, f"--data-dir={tmp_path}/new")
+    assert "s3://" not in run("--help") + run("restore", "--help")

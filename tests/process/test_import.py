@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -329,3 +330,19 @@ def test_invalid_arguments_are_rejected(
     _, err = asyncio.run(run(cluster, *words, code=128))
     assert message in err
     assert "secret" not in err
+
+
+def test_a_tree_import_names_the_flag_that_the_member_lacks(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    hosts = f"127.0.0.1:{free_ports(1)[0]}"
+    with make_cluster(tmp_path, extra=[f"--listen-zookeeper={hosts}"]):
+        words = ["import-zookeeper", hosts, f"--endpoints={cluster.endpoints}"]
+        done = subprocess.run(
+            [sys.executable, "-m", "kvstore.cli.main", *words],
+            capture_output=True,
+            text=True,
+            env=environment(),
+        )
+    assert done.returncode != 0
+    assert "members that run with --listen-zookeeper" in done.stderr

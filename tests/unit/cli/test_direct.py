@@ -68,7 +68,7 @@ def test_commands_import_nothing_slow(member: MemberThread, command: str) -> Non
     done = subprocess.run(argv, capture_output=True, text=True, check=True, env=variables)
     modules = set(done.stderr.split())
     slow = {"grpc", "asyncio", "logging", "hpack", "ssl", "json", "shutil", "encodings.idna"}
-    slow |= {"google.protobuf.descriptor_pool", "kvstore.client.values"}
+    slow |= {"google.protobuf.descriptor_pool", "kvstore.extensions", "kvstore.client.values"}
     slow |= {f"kvstore.client.registry.{each}" for each in ("details", "results", "values")}
     assert "kvstore.cli.direct.client" in modules
     assert not modules & slow

@@ -58,7 +58,7 @@ def test_help_lists_the_commands_and_loads_none() -> None:
     assert (done.returncode, done.stderr) == (0, "")
     for name, entry in all_commands().items():
         assert name in done.stdout
-        assert entry.help in done.stdout
+        assert entry.help in done.stdout.partition("--endpoints")[0]
 
 
 def test_serve_help_comes_from_the_flag_table() -> None:
