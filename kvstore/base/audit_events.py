@@ -130,7 +130,7 @@ def set_fields(message: Any, omit: str = "") -> Fields:
     }
 
 
-def listed(request: str = "", response: str = "", **formats: Callable[[Any], Any]) -> Describe:
+def listed(request: str = "", response: str = "", /, **formats: Callable[[Any], Any]) -> Describe:
     """Returns a function that copies the non-empty listed fields, each `name` or `name=path`.
 
     `formats` converts the values of some, by name.
@@ -151,12 +151,12 @@ def listed(request: str = "", response: str = "", **formats: Callable[[Any], Any
     return describe
 
 
-def change(request: str = "", response: str = "", **formats: Callable[[Any], Any]) -> AuditRule:
+def change(request: str = "", response: str = "", /, **formats: Callable[[Any], Any]) -> AuditRule:
     """Returns the rule of an RPC that changes something. The arguments are those of `listed`."""
     return AuditRule(CHANGE, listed(request, response, **formats))
 
 
-def read(request: str = "", **formats: Callable[[Any], Any]) -> AuditRule:
+def read(request: str = "", /, **formats: Callable[[Any], Any]) -> AuditRule:
     """Returns the rule of an RPC that is recorded only if it is denied."""
     return AuditRule(None, listed(request, **formats))
 
