@@ -57,11 +57,24 @@ class Extension(NamedTuple):
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
     api_handlers: str = ""
     """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
+    audit_rules: str = ""
+    """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
+
+    owned_keys: str = ""
+    """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
+    prefix_flag: str = ""
+    """The flag that sets the prefix of those of its keys that are outside /kvstore/."""
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
     agent: str = ""
     """What it adds to `kvstore agent run`: a `kvstore.agent.addon.AgentAddon`."""
+    import_source: str = ""
+    """A source for `service import`: a `kvstore.cli.import_sources.SourceKind`."""
+    backup_source: str = ""
+    """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
+    checks: str = ""
+    """Its checks for `kvstore doctor`, by name. One with an existing name adds to that check."""
 
     @property
     def name(self) -> str:
@@ -85,3 +98,14 @@ def installed() -> tuple[Extension, ...]:
 def declared(field: str) -> list[Any]:
     """Imports and returns what the extensions refer to in one field of their declarations."""
     return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]
+
+
+def prefix_flags() -> dict[str, str]:
+    """Returns the name and the default of each extension's `prefix_flag`."""
+    return {
+        flag.name: flag.default
+        for each in installed()
+        for group in each.flags.values()
+        for flag in group
+        if flag.name == each.prefix_flag
+    }

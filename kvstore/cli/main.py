@@ -10,13 +10,13 @@ from typing import Any
 
 import click
 
-from kvstore.cli.abbreviations import expand
 from kvstore.cli.command_table import COMMANDS, SERVER, all_commands, find_command
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (
     GLOBAL_OPTIONS,
     command_line_globals,
+    expand,
     no_such_command,
     with_exit_code,
 )
@@ -74,6 +74,11 @@ class LazyGroup(click.Group):
             code = _server_usage_code() if is_server_command else BAD_ARGS
             command = error.ctx.command if error.ctx is not None else None
             raise with_exit_code(error, getattr(command, "usage_exit_code", code)) from None
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands before the flags."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands by section, using only the table so that --help imports none of

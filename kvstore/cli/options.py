@@ -9,14 +9,19 @@ from __future__ import annotations
 import copy
 import signal
 import threading
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial, reduce
+from importlib import import_module
+from typing import Any, Final
 
 import click
 
+from kvstore.base.extension import prefix_flags
 from kvstore.base.go_values import BadValueError, parse_duration
-from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
+from kvstore.cli.grpc_log import importing_grpc
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 _SIMILARITY_CUTOFF = 0.75
 """Similarity cutoff for suggestions. Lower values match unrelated short words, such as auth and
@@ -234,6 +239,28 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
 """etcdctl-compatible global flags."""
 
 
+def enumerated(words: Sequence[str], conjunction: str = "and") -> str:
+    """Joins words as in a sentence: a, b and c."""
+    return f" {conjunction} ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+
+
+def with_options(options: Iterable[Decorator]) -> Decorator:
+    """Combines the decorators of several options, which help then lists in this order."""
+    return partial(reduce, lambda command, option: option(command), list(options)[::-1])
+
+
+def prefix_options(subject: str, side: str = "") -> Decorator:
+    """Adds the options that `OwnedKeys.of` reads. `subject` names the cluster in their help."""
+    return with_options(
+        click.option(
+            f"--{side}{flag}",
+            metavar="PREFIX",
+            help=f"The {subject}'s --{flag}, if it cannot be queried.",
+        )
+        for flag in prefix_flags()
+    )
+
+
 class _GoFlags(click.Command):
     """A command that parses its arguments like Go's pflag."""
 
@@ -373,13 +400,27 @@ class ClientGroup(_GoFlags, click.Group):
     command_class = ClientCommand
 
     def __init__(
-        self, *arguments: Any, aliases: Mapping[str, str] | None = None, **attributes: Any
+        self,
+        *arguments: Any,
+        aliases: Mapping[str, str] | None = None,
+        modules: Sequence[str] = (),
+        **attributes: Any,
     ) -> None:
-        """`aliases` maps former subcommand names, which help does not show, to current ones."""
+        """`aliases` maps former subcommand names, which help does not show, to current ones.
+        `modules` add subcommands when imported, which happens only until the requested one exists.
+        """
         super().__init__(*arguments, **attributes)
         self._aliases = aliases or {}
+        self._modules = modules
+
+    def _load(self, until: str = "") -> None:
+        for module in self._modules:
+            if until not in self.commands:
+                with importing_grpc():
+                    import_module(module)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        self._load(until=cmd_name)
         command = super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
         if command is not None and cmd_name in self._aliases:
             command = copy.copy(command)
@@ -387,6 +428,7 @@ class ClientGroup(_GoFlags, click.Group):
         return command
 
     def list_commands(self, ctx: click.Context) -> list[str]:
+        self._load()
         return sorted([*super().list_commands(ctx), *self._aliases])
 
     def resolve_command(
@@ -419,3 +461,38 @@ class ServiceGroup(ClientGroup):
     """A group of commands that support only simple, table and JSON output."""
 
     command_class = ServiceCommand
+
+
+# ---- abbreviations ------------------------------------------------------------------------------
+# Expands the command abbreviations that etcdctl accepts, such as `mem l` for `member list`.
+#
+# A prefix is compared with etcdctl's commands only, so our additional commands never make it
+# ambiguous.
+
+
+_SHARED: Final = (
+    "alarm auth check compaction completion defrag del elect endpoint get help lease lock "
+    "make-mirror member move-leader put role snapshot txn user version watch"
+)
+_ETCDCTL: Final[Mapping[str, tuple[str, ...]]] = {
+    "": (f"{_SHARED} migrate", f"{_SHARED} downgrade options"),
+    "alarm": ("disarm list",),
+    "auth": ("disable enable status",),
+    "check": ("datascale perf",),
+    "endpoint": ("hashkv health status",),
+    "lease": ("grant keep-alive list revoke timetolive",),
+    "member": ("add list promote remove update",),
+    "role": ("add delete get grant-permission list revoke-permission",),
+    "snapshot": ("restore save status", "save"),
+    "user": ("add delete get grant-role list passwd revoke-role",),
+}
+"""etcdctl's commands by parent command. Where 3.4 and 3.7 differ, each has its own list."""
+
+
+def expand(parent: str, word: str) -> str:
+    """Returns the etcdctl command that `word` abbreviates, or `word` itself if there is none."""
+    for names in _ETCDCTL.get(parent, ()):
+        matches = [name for name in names.split() if name.startswith(word)]
+        if word and len(matches) == 1:
+            return matches[0]
+    return word

@@ -10,8 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.base.async_import import load
-from kvstore.extensions.audit.flags import AUDIT_FLAGS
-from kvstore.extensions.audit.settings import KINDS, AuditSettings
+from kvstore.extensions.audit.flags import AUDIT_FLAGS, KINDS, AuditSettings
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, reject_if
@@ -55,6 +54,7 @@ def configure_audit(settings: Settings, _notes: list[str]) -> Component | None:
 async def _auditing(settings: AuditSettings, context: ComponentContext) -> AsyncIterator[None]:
     """Opens the log. The daemon closes it last, because HTTP requests outlive components."""
     await load("kvstore.extensions.audit.http_requests")
+    await load("kvstore.extensions.audit.rpcs")
     from kvstore.extensions.audit.http_requests import audit_middleware
     from kvstore.extensions.audit.log import AuditLog
     from kvstore.extensions.audit.rpcs import install_auditing

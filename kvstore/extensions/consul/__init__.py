@@ -16,4 +16,8 @@ EXTENSION = Extension(
     agent="config_files:ADDON",
     listeners=("listen-consul",),
     component="component:configure_consul",
+    owned_keys="key_copies:ConsulKeyOwner",
+    prefix_flag="consul-kv-prefix",
+    audit_rules="audit_rules:AUDIT_RULES",
+    import_source="importer:ConsulSourceKind",
 )

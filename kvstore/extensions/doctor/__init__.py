@@ -1,14 +1,14 @@
 """`kvstore doctor` examines a cluster and suggests remedies.
 
-`collection` gathers `observations`, and pure `checks` evaluate them. Each member describes itself
-through the Diagnostics RPC in `service`.
+`collection` gathers `observations`, and pure `checks` evaluate them, including those that other
+extensions declare. Each member describes itself through the Diagnostics RPC in `service`.
 """
 
 from kvstore.base.extension import CommandEntry, Extension
 
 EXTENSION = Extension(
     __name__,
-    component="component:configure",
+    component="service:configure",
     always_on=True,
     rpcs={"kvstore.diagnostics.v1.Diagnostics": {"admin": "Report"}},
     commands={
@@ -16,4 +16,5 @@ EXTENSION = Extension(
             f"{__name__}.command", "doctor", "Examine a cluster and suggest remedies.", "Cluster"
         )
     },
+    audit_rules="service:AUDIT_RULES",
 )

@@ -12,4 +12,6 @@ EXTENSION = Extension(
     flags={"Eureka API": EUREKA_FLAGS},
     listeners=("listen-eureka",),
     component="component:configure_eureka",
+    audit_rules="component:AUDIT_RULES",
+    import_source="importer:EurekaSourceKind",
 )

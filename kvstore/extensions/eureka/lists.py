@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple, TypeVar
 
-from kvstore.extensions.eureka import limits
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import service_of, to_eureka
 from kvstore.extensions.eureka.registry_view import (
@@ -32,6 +31,20 @@ from kvstore.registry.catalog import Catalog
 from kvstore.registry.response_cache import CacheSection
 from kvstore.store.node.users import UserPermissions
 
+THROTTLE_FACTOR: Final = 19
+THROTTLE_MAX_S: Final = 1.0
+"""Building lists is limited to a twentieth of the time, so the delay is 19 times the work. A
+rebuild waits at most one second, and not at all after a second without work."""
+CACHED_LISTS_MAX: Final = 4
+"""Maximum number of lists that are kept although they are too large for the shared cache."""
+
+INLINE_BYTES_MAX: Final = 32 * 1024
+"""Larger responses are compressed in a thread."""
+CHUNK_BYTES: Final = 256 * 1024
+"""Larger lists are not copied for the HTTP fast path."""
+READY_WAIT_S: Final = 3.0
+"""How long a request waits for a starting member to load the registry."""
+
 __all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
 
 Body = bytes | bytearray
@@ -44,7 +57,7 @@ _SNAPSHOT: Final = "eureka snapshot"
 class ListVariant(NamedTuple):
     """The variant of a list that a client requests."""
 
-    form: OutputFormat
+    output_format: OutputFormat
     gzip: bool
     permissions: UserPermissions | None
     """The client's permissions; None means unrestricted. Clients of the same user share one
@@ -86,7 +99,7 @@ class ListCache:
         """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
         time."""
         if not self._catalog.ready:
-            async with asyncio.timeout(limits.READY_WAIT_S):
+            async with asyncio.timeout(READY_WAIT_S):
                 await self._catalog.wait_ready()
         change_count = self._tracker.change_count
         if self._is_as_of(change_count):
@@ -139,7 +152,7 @@ class ListCache:
 
     def _store(self, key: tuple[str, ListVariant], body: Body) -> None:
         if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
-            if len(self._oversized) >= limits.CACHED_LISTS_MAX:
+            if len(self._oversized) >= CACHED_LISTS_MAX:
                 del self._oversized[next(iter(self._oversized))]
             self._oversized[key] = body
 
@@ -155,8 +168,8 @@ class ListCache:
                 await self._throttle.yield_to_loop()
         version = str(state.revision) if is_delta else "1"
         parts = _changed(state, readable, variant.permissions) if is_delta else _all(readable)
-        envelope = variant.form.applications(version, _statuses(counts))
-        return await self._assemble(variant.form, parts, envelope)
+        envelope = variant.output_format.applications(version, _statuses(counts))
+        return await self._assemble(variant.output_format, parts, envelope)
 
     async def application(self, name: str, variant: ListVariant) -> ListBody | None:
         """Returns all instances of an application, or None if there are none.
@@ -173,7 +186,7 @@ class ListCache:
             body = await self._build_application(service, name, variant)
             return body, len(body)
 
-        key = service, name.upper(), variant.form, variant.gzip
+        key = service, name.upper(), variant.output_format, variant.gzip
         body = await self._cache.load(key, (service,), build)
         return ListBody(body, self._cache.validator(key, body)) if body else None
 
@@ -190,8 +203,10 @@ class ListCache:
         instances = [listed for each in found for listed in each.instances.values()]
         async with self._lock:
             with self._throttle:
-                envelope = variant.form.application_envelope
-                body = await self._assemble(variant.form, [(display_name, instances)], envelope)
+                envelope = variant.output_format.application_envelope
+                body = await self._assemble(
+                    variant.output_format, [(display_name, instances)], envelope
+                )
                 return await self._encode(body, variant)
 
     async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
@@ -203,8 +218,8 @@ class ListCache:
                 if serving:
                     found.append((each.name, serving))
                     counts.update(listed.status for listed in serving)
-        envelope = variant.form.applications("-1", _statuses(counts))
-        return await self._assemble(variant.form, found, envelope)
+        envelope = variant.output_format.applications("-1", _statuses(counts))
+        return await self._assemble(variant.output_format, found, envelope)
 
     async def _serving(
         self, application: Application, vip: str, *, secure: bool
@@ -218,31 +233,31 @@ class ListCache:
         return found
 
     async def _assemble(
-        self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
+        self, output_format: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
     ) -> Body:
         """Assembles a list, yielding to the event loop periodically."""
         body = bytearray(envelope[0])
         separator = b""
         for name, members in parts:
-            start, end = form.application(name)
+            start, end = output_format.application(name)
             body += separator + start
             separator = b""
             for member in members:
                 body += separator
-                body += member.text(form)
-                separator = form.separator
+                body += member.text(output_format)
+                separator = output_format.separator
                 if self._throttle.expired:
                     await self._throttle.yield_to_loop()
             body += end
-            separator = form.separator
+            separator = output_format.separator
         body += envelope[1]
         # The fast path repeats only `bytes`, but copying a large list would block the event loop.
-        return bytes(body) if len(body) <= limits.CHUNK_BYTES else body
+        return bytes(body) if len(body) <= CHUNK_BYTES else body
 
     async def _encode(self, body: Body, variant: ListVariant) -> Body:
         if not variant.gzip:
             return body
-        if len(body) <= limits.INLINE_BYTES_MAX:
+        if len(body) <= INLINE_BYTES_MAX:
             return gzip_body(body)
         return await self._throttle.in_thread(lambda: gzip_body(body))
 
@@ -258,16 +273,16 @@ def _all(applications: Iterable[Application]) -> Iterable[Part]:
 
 
 def _changed(
-    state: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
+    snapshot: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
 ) -> Iterable[Part]:
     """Returns the entries of a delta. If the change log is incomplete, includes every current
     instance."""
     changed: dict[str, list[ListedInstance | InstanceChange]] = {}
-    if not state.is_complete:
+    if not snapshot.is_complete:
         for application in readable:
             changed.setdefault(application.name, []).extend(application.instances.values())
-    for change in state.changes:
-        if (change.removed or state.is_complete) and may_read(
+    for change in snapshot.changes:
+        if (change.removed or snapshot.is_complete) and may_read(
             permissions, change.listed.entry.name.of
         ):
             changed.setdefault(change.listed.app, []).append(change)
@@ -321,8 +336,8 @@ class Throttle(TimeSlice):
     def _count(self, cpu_s: float) -> None:
         now = perf_counter()
         # Idle time earns a limited amount of credit.
-        until = max(self._rest_until, now - limits.THROTTLE_MAX_S) + limits.THROTTLE_FACTOR * cpu_s
-        self._rest_until = min(until, now + limits.THROTTLE_MAX_S)
+        until = max(self._rest_until, now - THROTTLE_MAX_S) + THROTTLE_FACTOR * cpu_s
+        self._rest_until = min(until, now + THROTTLE_MAX_S)
 
     async def yield_to_loop(self) -> None:
         """Yields to the event loop. Time used by other tasks is not counted."""

@@ -57,4 +57,6 @@ EXTENSION = Extension(
             "Services",
         ),
     },
+    owned_keys="key_copies:MeshKeyOwner",
+    audit_rules="audit_rules:AUDIT_RULES",
 )
