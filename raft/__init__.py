@@ -45,7 +45,7 @@ would have rejected a candidate without it.
 
 A new leader first appends an empty entry in its own term; see R4 and R5. A leader steps down if it
 receives nothing from a majority for an election timeout. A caller that sees the leader's
-connections close can skip most of the timeout (`election.give_up_leader`).
+connections close can skip most of the timeout (`election.report_leader_lost`).
 
 
 Log replication
@@ -131,7 +131,7 @@ The caller runs this loop:
    `fetched()`. (A node whose whole log is in memory never requests any.)
 
 More inputs may be passed in while steps 3 to 6 are in progress. On a leader with learners, also
-call `feed_learners()` periodically while `learners_wait` is true.
+call `replicate_to_learners()` periodically while `has_lagging_learners` is true.
 
 
 Message dispatch
@@ -210,7 +210,7 @@ R16  A leaderless node queries the others to learn whether a membership change i
      `membership.committed_within`, `membership.learn_commit`
 R17  Any node may relay committed entries to a learner, but only if both are in the same term. That
      term's leader has all of those entries and none that conflict. An older leader might have
-     conflicting ones, which the learner would interpret as data loss. `learners.committed_behind`
+     conflicting ones, which the learner would interpret as data loss. `learners.committed_after`
 
 
 Not implemented

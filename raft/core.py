@@ -132,10 +132,10 @@ def _reply_to_lower_term(state: State, message: Message) -> None:
     sender = message.sender
     match message:
         case Append() | CommitNotice() | Heartbeat() | InstallSnapshot():
-            state.now.append(HeartbeatReply(state.id, sender, state.term, 0, 0))
+            state.messages.append(HeartbeatReply(state.id, sender, state.term, 0, 0))
         case RequestPreVote():
-            state.now.append(PreVoteReply(state.id, sender, state.term, False))
+            state.messages.append(PreVoteReply(state.id, sender, state.term, False))
         case RequestVote():
-            state.now.append(VoteReply(state.id, sender, state.term, False))
+            state.messages.append(VoteReply(state.id, sender, state.term, False))
         case _:
             pass

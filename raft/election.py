@@ -37,6 +37,8 @@ __all__ = (
     "handle_vote",
     "handle_vote_reply",
     "may_campaign",
+    "report_leader_lost",
+    "suppress_campaigns",
 )
 
 
@@ -44,8 +46,8 @@ def may_campaign(state: State) -> bool:
     """Returns whether this node may campaign."""
     return (
         state.is_voter
-        and not state.abstains
-        and not state.disk_hangs
+        and not state.campaigns_suppressed
+        and not state.disk_stalled
         and state.pending_snapshot is None
         and not state.log.has_unapplied_committed_change()
     )
@@ -64,14 +66,14 @@ def campaign(state: State, *, forced: bool = False) -> None:
         _start_vote(state, forced=forced)
 
 
-def abstain(state: State, abstains: bool) -> None:
+def suppress_campaigns(state: State, suppressed: bool) -> None:
     """Disables or re-enables campaigning. Disabling it abandons any election in progress."""
-    state.abstains = abstains
-    if abstains and state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+    state.campaigns_suppressed = suppressed
+    if suppressed and state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         state.become_follower(state.term, NO_NODE)
 
 
-def give_up_leader(state: State) -> None:
+def report_leader_lost(state: State) -> None:
     """Follower: nearly expires the election timer, until the leader sends another message.
 
     Voters campaign at staggered times to avoid a split vote, and repeat a failed pre-vote within a
@@ -93,7 +95,7 @@ def _start_pre_vote(state: State) -> None:
     log = state.log
     for peer in state.conf.voters:
         if peer != state.id:
-            state.now.append(
+            state.messages.append(
                 RequestPreVote(state.id, peer, state.term + 1, log.last_index, log.last_term)
             )
     _tally(state)
@@ -139,10 +141,10 @@ def _tally(state: State) -> None:
 def handle_pre_vote(state: State, message: RequestPreVote) -> None:
     """Any role: replies as it would to a vote request, without changing its term or vote."""
     free = message.term > state.term or _has_free_vote(state, message.sender)
-    able = free and not state.disk_hangs
+    able = free and not state.disk_stalled
     granted = able and _is_log_acceptable(state, message)
     term = message.term if granted else state.term
-    state.now.append(PreVoteReply(state.id, message.sender, term, granted))
+    state.messages.append(PreVoteReply(state.id, message.sender, term, granted))
     if granted and state.has_lost_leader and state.role is Role.PRE_CANDIDATE:
         _yield_if_outranked(state, message)
 
@@ -167,7 +169,7 @@ def handle_vote(state: State, message: RequestVote) -> None:
         state.election_elapsed = 0
         state.promise(reply)
     else:
-        state.now.append(reply)
+        state.messages.append(reply)
 
 
 def _has_free_vote(state: State, candidate: int) -> bool:
@@ -201,3 +203,12 @@ def handle_timeout_now(state: State, message: TimeoutNow) -> None:
     """Follower: campaigns immediately, because the leader is transferring leadership."""
     if message.sender == state.leader_id:
         campaign(state, forced=True)
+
+
+# Aliases for backward compatibility.
+give_up_leader = report_leader_lost
+
+
+def abstain(state: State, abstains: bool) -> None:
+    """Alias of `suppress_campaigns`."""
+    suppress_campaigns(state, abstains)

@@ -69,6 +69,6 @@ def _send(state: State, peer: int, progress: Progress, entries: list[Entry]) -> 
             return  # The log has since been compacted. The next flush requests a snapshot.
         progress.sent(batch[-1].index, size_bytes)
         progress.sent_commit = log.commit
-        state.now.append(
+        state.messages.append(
             Append(state.id, peer, state.term, prev_index, prev_term, log.commit, batch)
         )

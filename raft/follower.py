@@ -30,7 +30,9 @@ def handle_append(state: State, message: Append) -> None:
     if held is not None and held.meta.index <= prev_index:
         return  # The entries follow a deferred snapshot. A rejection would trigger another one.
     hint = log.meeting_point(prev_index, prev_term)
-    state.now.append(AppendReply(state.id, message.sender, state.term, prev_index, True, *hint))
+    state.messages.append(
+        AppendReply(state.id, message.sender, state.term, prev_index, True, *hint)
+    )
 
 
 def connect(log: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
@@ -62,6 +64,6 @@ def handle_heartbeat(state: State, message: Heartbeat) -> None:
     """Any role: handles a heartbeat from the current leader."""
     state.follow(message.sender)
     state.log.commit_to(message.commit)
-    state.now.append(
+    state.messages.append(
         HeartbeatReply(state.id, message.sender, state.term, message.read_id, state.log.commit)
     )

@@ -3,9 +3,9 @@
 Writes never wait for learners, so there can be hundreds. Sending every write to each of them
 immediately, as for voters, would saturate the leader. Two mechanisms reduce its load:
 
-- The caller decides when to replicate to the next few learners (`feed_learners`). Each receives
-  everything since its last update in one message.
-- The leader replicates to a few learners, which relay to the others (`committed_behind`,
+- The caller decides when to replicate to the next few learners (`replicate_to_learners`). Each
+  receives everything since its last update in one message.
+- The leader replicates to a few learners, which relay to the others (`committed_after`,
   `take_committed`). This needs no coordination: when a learner acknowledges entries that the leader
   did not send, the leader skips it for an election timeout. The leader takes over again after that,
   or if the learner falls behind.
@@ -13,12 +13,12 @@ immediately, as for voters, would saturate the leader. Two mechanisms reduce its
 Two kinds of learners bypass the schedule:
 
 - A learner that forwarded a write or read, because its client waits for it to reach a certain entry
-  (`record_client_wait`, `feed_for_client`).
+  (`record_client_wait`, `replicate_for_client`).
 - A learner that is far behind, which receives the next batch as soon as it has stored the previous
   one (`replication.handle_append_reply`). It may be about to be promoted.
 
-If the caller never calls `feed_learners`, learners still receive entries along with their
-heartbeats, which are less frequent than those of voters (`beat`).
+If the caller never calls `replicate_to_learners`, learners still receive entries along with their
+heartbeats, which are less frequent than those of voters (`next_heartbeat_targets`).
 """
 
 from __future__ import annotations
@@ -33,14 +33,19 @@ from raft.types import NO_NODE, Role
 __all__ = (
     "asks_for_client",
     "beat",
+    "committed_after",
     "committed_behind",
     "feed_askers",
     "feed_for_client",
     "feed_learners",
     "feed_waiting_learners",
     "got_from_others",
+    "next_heartbeat_targets",
     "record_client_wait",
     "record_relayed_entries",
+    "replicate_for_client",
+    "replicate_to_learners",
+    "replicate_to_waiting_learners",
     "take_committed",
 )
 
@@ -48,14 +53,14 @@ __all__ = (
 # -- replication from the leader
 
 
-def feed_learners(state: State, most: int) -> None:
-    """Leader: schedules appends for the next `most` learners that lack the latest commit."""
+def replicate_to_learners(state: State, count: int) -> None:
+    """Leader: schedules appends for the next `count` learners that lack the latest commit."""
     learners = state.conf.learners
     for _ in learners:
-        if most <= 0:
+        if count <= 0:
             return
-        peer = learners[state.feeding.next % len(learners)]
-        state.feeding.next += 1
+        peer = learners[state.learner_schedule.next % len(learners)]
+        state.learner_schedule.next += 1
         progress = state.progress[peer]
         # In the other states the leader is waiting for a reply, which triggers its own append.
         if (
@@ -63,9 +68,9 @@ def feed_learners(state: State, most: int) -> None:
             and progress.sent_commit < state.log.commit
             and progress.relayed_until <= state.ticks
         ):
-            state.feeding.due.add(peer)
-            most -= 1
-    state.feeding.waits = False
+            state.learner_schedule.due.add(peer)
+            count -= 1
+    state.learner_schedule.waits = False
 
 
 def record_relayed_entries(state: State, progress: Progress) -> None:
@@ -82,28 +87,30 @@ def record_client_wait(state: State, peer: int) -> None:
     """Leader: records that a client of `peer` is waiting for the current last entry."""
     state.progress[peer].forwarded_index = state.log.last_index
     if peer not in state.conf.voters:
-        state.feeding.client_waits[peer] = state.log.last_index
+        state.learner_schedule.client_waits[peer] = state.log.last_index
 
 
-def feed_waiting_learners(state: State) -> None:
+def replicate_to_waiting_learners(state: State) -> None:
     """Leader: after a commit, immediately updates the learners whose clients were waiting for
     it."""
     commit = state.log.commit
-    for peer in [peer for peer, index in state.feeding.client_waits.items() if index <= commit]:
-        del state.feeding.client_waits[peer]
-        feed_for_client(state, peer)
+    for peer in [
+        peer for peer, index in state.learner_schedule.client_waits.items() if index <= commit
+    ]:
+        del state.learner_schedule.client_waits[peer]
+        replicate_for_client(state, peer)
 
 
-def feed_for_client(state: State, peer: int) -> None:
+def replicate_for_client(state: State, peer: int) -> None:
     """Leader: updates a learner immediately, because its client is waiting for committed
     entries."""
     progress = state.progress.get(peer)
     if progress is not None and peer not in state.conf.voters:
         progress.relayed_until = 0
-        state.feeding.due.add(peer)
+        state.learner_schedule.due.add(peer)
 
 
-def beat(state: State) -> list[int]:
+def next_heartbeat_targets(state: State) -> list[int]:
     """Leader: returns the learners that receive this heartbeat, and schedules their appends.
 
     Learners only need to know the leader, so a few heartbeats per election timeout suffice. Each
@@ -111,9 +118,9 @@ def beat(state: State) -> list[int]:
     """
     beats = state.config.election_ticks // state.config.heartbeat_ticks
     every = max(1, beats // LEARNER_BEATS_PER_TIMEOUT)
-    chosen = list(state.conf.learners[state.feeding.beats % every :: every])
-    state.feeding.beats += 1
-    state.feeding.due.update(chosen)
+    chosen = list(state.conf.learners[state.learner_schedule.beats % every :: every])
+    state.learner_schedule.beats += 1
+    state.learner_schedule.due.update(chosen)
     return chosen
 
 
@@ -122,7 +129,7 @@ def beat(state: State) -> list[int]:
 # them all and could have sent them itself.
 
 
-def committed_behind(state: State, peer: int, index: int, term: int) -> Append | None:
+def committed_after(state: State, peer: int, index: int, term: int) -> Append | None:
     """Returns an Append with the committed entries after `index` for learner `peer` in `term`.
 
     Returns None if no such entries are in memory or this node is in a different term.
@@ -140,7 +147,7 @@ def committed_behind(state: State, peer: int, index: int, term: int) -> Append |
 
 
 def take_committed(state: State, message: Append) -> None:
-    """Learner: appends entries returned by another node's `committed_behind`.
+    """Learner: appends entries returned by another node's `committed_after`.
 
     It periodically acknowledges them to the leader, so that the leader does not send them too.
     """
@@ -156,6 +163,15 @@ def take_committed(state: State, message: Append) -> None:
 
 
 # Aliases for backward compatibility.
-feed_askers = feed_waiting_learners
+feed_askers = replicate_to_waiting_learners
 asks_for_client = record_client_wait
 got_from_others = record_relayed_entries
+feed_waiting_learners = replicate_to_waiting_learners
+feed_for_client = replicate_for_client
+beat = next_heartbeat_targets
+committed_behind = committed_after
+
+
+def feed_learners(state: State, most: int) -> None:
+    """Alias of `replicate_to_learners`."""
+    replicate_to_learners(state, most)

@@ -1,6 +1,6 @@
 """The replicated log: its in-memory suffix and the indexes that track each stage.
 
-    floor <= applied <= handed <= min(commit, stable)     stable, commit <= last
+    floor <= applied <= applying <= min(commit, stable)     stable, commit <= last
     floor <= base <= stable
     (between accepting a snapshot and installing it, applied is below floor)
 
@@ -8,7 +8,7 @@
 - base: entries up to here are not in memory. Those after the floor are in the caller's log files,
   and `fetching` requests them. Their terms are known (`terms`), so comparing logs needs no I/O.
 - applied: applied to the state machine.
-- handed: returned to the caller for applying.
+- applying: returned to the caller for applying.
 - commit: stored by a quorum (thesis 3.5).
 - stable: on this node's disk.
 - in_flight: returned to the caller for writing. They become stable when the write completes, unless
@@ -31,7 +31,7 @@ from raft.limits import (
     UNAPPLIED_BYTES_MAX,
 )
 from raft.terms import Terms
-from raft.types import Entry, EntryKind, Filed
+from raft.types import Entry, EntryKind, UnloadedLog
 
 __all__ = ("RaftLog", "cut_slice")
 
@@ -51,10 +51,10 @@ class RaftLog:
         "_unapplied",
         "_unapplied_bytes",
         "applied",
+        "applying",
         "base_index",
         "base_term",
         "commit",
-        "handed",
         "in_flight",
         "last_index",
         "resolved",
@@ -69,14 +69,16 @@ class RaftLog:
         *,
         commit: int,
         applied: int,
-        filed: Filed | None = None,
+        unloaded: UnloadedLog | None = None,
+        filed: UnloadedLog | None = None,  # alias of `unloaded`
     ) -> None:
         """Restores a log from disk. Raises InvariantBroken if its parts are inconsistent.
 
-        `filed` describes the part of the log up to `base` that is in the caller's files, if any.
+        `unloaded` describes the part of the log up to `base` that is in the caller's files, if any.
         """
+        unloaded = unloaded or filed
         self.base_index, self.base_term = base
-        self._terms = Terms(base) if filed is None else Terms(filed.floor, filed.terms)
+        self._terms = Terms(base) if unloaded is None else Terms(unloaded.floor, unloaded.terms)
         floor = self._terms.floor[0]
         assert floor <= base[0], f"the log files start at {floor}, after {base[0]}"
         assert self._terms.last == base[1], f"the log files do not end at {base}"
@@ -102,15 +104,15 @@ class RaftLog:
             raise InvariantBroken(
                 f"entry {commit} was committed, but the log ends at {last}: entries were lost"
             )
-        self.applied = self.handed = applied
+        self.applied = self.applying = applied
         # The commit index is persisted lazily, but every applied entry was committed.
         self.commit = max(commit, applied)
         self.stable = self.in_flight = last
 
         # Track membership changes until they are applied.
         changes = [e.index for e in self._entries if e.kind == EntryKind.CONF_CHANGE]
-        if filed is not None:
-            changes = [*filed.changes, *changes]
+        if unloaded is not None:
+            changes = [*unloaded.changes, *changes]
         self.unresolved: deque[int] = deque(index for index in changes if index > applied)
         """The indexes of membership changes in the log that are not yet applied or rejected."""
         self.resolved = max((index for index in changes if index <= applied), default=0)
@@ -287,25 +289,25 @@ class RaftLog:
         """Returns whether committed, locally stable entries are waiting to be returned."""
         if self._unapplied_bytes >= UNAPPLIED_BYTES_MAX:
             return False  # Leaving them in the log costs no extra memory.
-        if self.handed < self.base_index:
+        if self.applying < self.base_index:
             return bool(self._read_back)
-        return self.handed < self.commit and self.handed < self.stable
+        return self.applying < self.commit and self.applying < self.stable
 
     def take_committed(self, max_count: int) -> list[Entry]:
         """Returns the next entries to apply. Each entry is returned once."""
         if not self.has_committed():
             return []
-        if self.handed < self.base_index:
+        if self.applying < self.base_index:
             entries, self._read_back = self._read_back, []
         else:
-            end = min(self.commit, self.stable, self.handed + max_count)
-            entries = self._entries[self.handed - self.base_index : end - self.base_index]
+            end = min(self.commit, self.stable, self.applying + max_count)
+            entries = self._entries[self.applying - self.base_index : end - self.base_index]
         size_bytes = _bytes_in_memory(entries)
-        if size_bytes > UNAPPLIED_BYTES_MAX and self.handed >= self.base_index:
+        if size_bytes > UNAPPLIED_BYTES_MAX and self.applying >= self.base_index:
             entries, _ = cut_slice(entries, 0, UNAPPLIED_BYTES_MAX)
             size_bytes = _bytes_in_memory(entries)
-        self.handed = entries[-1].index
-        self._unapplied.append((self.handed, size_bytes))
+        self.applying = entries[-1].index
+        self._unapplied.append((self.applying, size_bytes))
         self._unapplied_bytes += size_bytes
         return entries
 
@@ -316,13 +318,13 @@ class RaftLog:
         Returns None if there are none, or if enough entries are already waiting to be applied.
         """
         last = min(self.commit, self.stable, self.base_index)
-        if self.handed >= last or self._read_back or self._unapplied_bytes > BACKLOG_FETCH_BYTES:
+        if self.applying >= last or self._read_back or self._unapplied_bytes > BACKLOG_FETCH_BYTES:
             return None
-        return (self.handed + 1, last)
+        return (self.applying + 1, last)
 
     def read_back(self, entries: list[Entry]) -> None:
         """Accepts backlog entries read from the caller's files, unless they are stale."""
-        if entries and self.handed + 1 == entries[0].index and self.holds(entries[-1]):
+        if entries and self.applying + 1 == entries[0].index and self.holds(entries[-1]):
             self._read_back = entries
 
     def holds(self, entry: Entry) -> bool:
@@ -331,7 +333,7 @@ class RaftLog:
 
     def applied_to(self, index: int) -> None:
         """Records that the state machine has reached `index`."""
-        assert index <= self.handed, f"applied {index}, but only {self.handed} was handed out"
+        assert index <= self.applying, f"applied {index}, but only {self.applying} was handed out"
         if index > self.applied:
             self.applied = index
             unapplied = self._unapplied
@@ -342,7 +344,7 @@ class RaftLog:
 
     def resolve_conf_change(self) -> None:
         """Marks the oldest membership change returned to the caller as applied or rejected."""
-        if self.unresolved and self.unresolved[0] <= self.handed:
+        if self.unresolved and self.unresolved[0] <= self.applying:
             self.resolved = self.unresolved.popleft()
 
     def has_unapplied_committed_change(self) -> bool:
@@ -383,7 +385,18 @@ class RaftLog:
         self._unapplied_bytes = 0
         self._slice = None
         self.unresolved.clear()
-        self.commit = self.handed = self.stable = self.in_flight = self.last_index = index
+        self.commit = self.applying = self.stable = self.in_flight = self.last_index = index
+
+    # -- aliases for backward compatibility
+
+    @property
+    def handed(self) -> int:
+        """Alias of `applying`."""
+        return self.applying
+
+    @handed.setter
+    def handed(self, value: int) -> None:
+        self.applying = value
 
 
 def cut_slice(entries: list[Entry], begin: int, max_bytes: int) -> tuple[list[Entry], int]:

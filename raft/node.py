@@ -38,11 +38,11 @@ from raft.types import (
     ConfState,
     Entry,
     Fetch,
-    Filed,
     HardState,
     ReadState,
     Role,
     SnapshotMeta,
+    UnloadedLog,
 )
 
 __all__ = ("Config", "PeerProgress", "Persist", "RaftNode", "Ready")
@@ -97,7 +97,7 @@ class PeerProgress(NamedTuple):
 class RaftNode:
     """One member of a Raft group. Not thread-safe. It has no I/O, clock or source of entropy."""
 
-    __slots__ = ("_handed_hard_state", "_outstanding", "_soft", "_state")
+    __slots__ = ("_last_hard_state", "_outstanding", "_soft", "_state")
 
     def __init__(
         self,
@@ -108,20 +108,23 @@ class RaftNode:
         snapshot: tuple[int, int],
         entries: Sequence[Entry],
         applied: int,
-        filed: Filed | None = None,
+        unloaded: UnloadedLog | None = None,
+        filed: UnloadedLog | None = None,  # alias of `unloaded`
     ) -> None:
         """Restores a node from its persisted state, as a follower.
 
-        `snapshot` is the (index, term) of the entry before entries[0]. `filed` describes the part
-        of the log up to there that can be fetched, if any. `applied` is the state machine's index,
-        and `conf` is the configuration at that index.
+        `snapshot` is the (index, term) of the entry before entries[0]. `unloaded` describes the
+        part of the log up to there that can be fetched, if any. `applied` is the state machine's
+        index, and `conf` is the configuration at that index.
 
         Raises InvariantBroken if these are inconsistent, and ConfChangeInvalid if the configuration
         is invalid.
         """
-        log = RaftLog(snapshot, entries, commit=hard_state.commit, applied=applied, filed=filed)
+        log = RaftLog(
+            snapshot, entries, commit=hard_state.commit, applied=applied, unloaded=unloaded or filed
+        )
         self._state = State(config, hard_state, confchange.checked(conf), log)
-        self._handed_hard_state = hard_state
+        self._last_hard_state = hard_state
         self._outstanding: Persist | None = None
         self._soft = self._soft_state()
 
@@ -153,19 +156,20 @@ class RaftNode:
         """
         reads.read_index(self._state, context)
 
-    def feed_learners(self, most: int) -> None:
-        """Sends missing entries to the next `most` learners.
+    def replicate_to_learners(self, count: int) -> None:
+        """Sends missing entries to the next `count` learners.
 
-        Call it periodically on a leader while `learners_wait` is true. Writes do not depend on it.
+        Call it periodically on a leader while `has_lagging_learners` is true. Writes do not depend
+        on it.
         """
-        learners.feed_learners(self._state, most)
+        learners.replicate_to_learners(self._state, count)
 
-    def committed_behind(self, peer: int, index: int, term: int) -> Append | None:
+    def committed_after(self, peer: int, index: int, term: int) -> Append | None:
         """Returns the committed entries after `index` for a learner in `term`, if available."""
-        return learners.committed_behind(self._state, peer, index, term)
+        return learners.committed_after(self._state, peer, index, term)
 
     def take_committed(self, message: Append) -> None:
-        """Learner: appends entries returned by another node's `committed_behind`."""
+        """Learner: appends entries returned by another node's `committed_after`."""
         learners.take_committed(self._state, message)
 
     def transfer_leader(self, target: int) -> None:
@@ -179,20 +183,20 @@ class RaftNode:
         """Starts an election, or does nothing if this node may not campaign."""
         election.campaign(self._state)
 
-    def give_up_leader(self) -> None:
+    def report_leader_lost(self) -> None:
         """Reports that the leader has probably failed.
 
         Unless the leader sends another message, this node grants votes to others and campaigns
         within a few ticks.
         """
-        election.give_up_leader(self._state)
+        election.report_leader_lost(self._state)
 
-    def abstain(self, abstains: bool) -> None:
+    def suppress_campaigns(self, suppressed: bool) -> None:
         """Disables (True) or re-enables (False) campaigning.
 
         Disabling it abandons an election in progress, but a leader remains the leader.
         """
-        election.abstain(self._state, abstains)
+        election.suppress_campaigns(self._state, suppressed)
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
         """Applies a committed membership change and returns the new configuration.
@@ -245,14 +249,14 @@ class RaftNode:
         state = self._state
         log = state.log
         return bool(
-            state.now
+            state.messages
             or state.flush
-            or state.feeding.due
+            or state.learner_schedule.due
             or state.reads.done
             or state.reads.unsent
             or state.snapshot_targets
             or state.fetches
-            or (log.handed < log.commit and self._has_committed())
+            or (log.applying < log.commit and self._has_committed())
             or (self._outstanding is None and self._has_persist())
             or (state.reads.waiting and self._can_begin_round())
             or self._soft != (state.leader_id, state.role, state.term)
@@ -261,14 +265,14 @@ class RaftNode:
     def ready(self) -> Ready:
         """Returns all pending work. Each item is returned exactly once."""
         state = self._state
-        state.fired_election = state.fired_beat = False
+        state.fired_election = state.fired_heartbeat = False
         reads.flush_reads(state)
-        if state.flush or state.feeding.due:
+        if state.flush or state.learner_schedule.due:
             replication.flush_appends(state)
         persist = (
             self._take_persist() if self._outstanding is None and self._has_persist() else None
         )
-        messages, state.now = state.now, []
+        messages, state.messages = state.messages, []
         committed = state.log.take_committed(COMMITTED_ENTRIES_PER_READY_MAX)
         fetching.fetch_backlog(state)
         fetches, state.fetches = state.fetches, []
@@ -280,10 +284,10 @@ class RaftNode:
     def take_messages(self) -> list[Message]:
         """Returns the messages queued so far, so that they can be sent before the next Ready."""
         state = self._state
-        messages, state.now = state.now, []
+        messages, state.messages = state.messages, []
         if messages:
             # No Ready may follow, and a timer that has fired would stay suppressed until one does.
-            state.fired_election = state.fired_beat = False
+            state.fired_election = state.fired_heartbeat = False
         return messages
 
     def persisted(self, persist: Persist) -> None:
@@ -299,12 +303,12 @@ class RaftNode:
             state.disk = persist.hard_state
         if persist.must_sync:
             # The sync also covers any commit index that was written earlier without one.
-            state.commit_on_disk = self._handed_hard_state.commit
+            state.commit_on_disk = self._last_hard_state.commit
         if persist.entries:
             state.log.written()
         if persist.snapshot is not None:
             snapshots.installed(state, persist.snapshot)
-        state.now += [message for message in persist.messages if message.term == state.term]
+        state.messages += [message for message in persist.messages if message.term == state.term]
         election.count_own_vote(state)
         replication.count_own_entries(state)
         self._step_held_snapshot()
@@ -318,10 +322,10 @@ class RaftNode:
     def _has_persist(self) -> bool:
         state = self._state
         return bool(
-            state.after
+            state.messages_after_persist
             or state.log.stable < state.log.last_index
             or state.pending_snapshot is not None
-            or (state.term, state.vote, state.log.commit) != self._handed_hard_state
+            or (state.term, state.vote, state.log.commit) != self._last_hard_state
             or not membership.is_on_disk(state)
         )
 
@@ -332,24 +336,24 @@ class RaftNode:
         """
         state = self._state
         hard_state: HardState | None = state.hard_state()
-        before = self._handed_hard_state
+        before = self._last_hard_state
         assert hard_state is not None
         conf_due = not membership.is_on_disk(state)
         must_sync = hard_state[:2] != before[:2] or conf_due
         if hard_state == before and not conf_due:
             hard_state = None
         else:
-            self._handed_hard_state = hard_state
+            self._last_hard_state = hard_state
         entries = state.log.take_unstable() if state.log.stable < state.log.last_index else []
         snapshot = state.pending_snapshot
-        promises, state.after = state.after, []
+        dependent, state.messages_after_persist = state.messages_after_persist, []
         if hard_state is None and not entries and snapshot is None:
-            state.now += promises
+            state.messages += dependent
             return None
         must_sync = must_sync or bool(entries) or snapshot is not None
         if snapshot is None:
             state.write_begins()  # Installing a snapshot can take arbitrarily long.
-        self._outstanding = Persist(hard_state, entries, snapshot, promises, must_sync)
+        self._outstanding = Persist(hard_state, entries, snapshot, dependent, must_sync)
         return self._outstanding
 
     def _can_begin_round(self) -> bool:
@@ -402,23 +406,23 @@ class RaftNode:
         return self._state.transferee
 
     @property
-    def offered(self) -> bool:
+    def sent_timeout_now(self) -> bool:
         """Leader: whether another node was sent TimeoutNow in this term and may already lead."""
-        return self._state.offered
+        return self._state.sent_timeout_now
 
     @property
-    def learners_wait(self) -> bool:
+    def has_lagging_learners(self) -> bool:
         """Leader: whether some learners may lack the latest commit."""
-        return self._state.feeding.waits
+        return self._state.learner_schedule.waits
 
     @property
-    def disk_hangs(self) -> bool:
+    def disk_stalled(self) -> bool:
         """Whether the outstanding Persist has taken so long that the disk is considered stalled.
 
         The node then does not campaign, and a leader transfers leadership if the others can commit
         without it.
         """
-        return self._state.disk_hangs
+        return self._state.disk_stalled
 
     @property
     def slow_disk_detections(self) -> int:
@@ -483,7 +487,7 @@ class RaftNode:
         return membership.is_in_doubt(self._state)
 
     @property
-    def filed_conf_changes(self) -> list[int]:
+    def unloaded_conf_changes(self) -> list[int]:
         """The indexes of unapplied membership changes that are on disk but not in memory."""
         log = self._state.log
         return [index for index in log.unresolved if index <= log.base_index]
@@ -491,7 +495,7 @@ class RaftNode:
     def voters_in_doubt(self, except_removal_of: int, filed: list[Entry]) -> bool:
         """Like `conf_in_doubt`, but only for changes of voters other than the given removal.
 
-        `filed` contains the entries at `filed_conf_changes`.
+        `filed` contains the entries at `unloaded_conf_changes`.
         """
         return membership.voters_in_doubt(self._state, except_removal_of, filed)
 
@@ -505,11 +509,6 @@ class RaftNode:
         if state.held_snapshot is not None:
             return state.held_snapshot.meta
         return state.pending_snapshot
-
-    @property
-    def wanted_snapshot(self) -> SnapshotMeta | None:
-        """Alias of `pending_snapshot` for backward compatibility."""
-        return self.pending_snapshot
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of the entry at `index`, or None if it is compacted or beyond the
@@ -531,3 +530,46 @@ class RaftNode:
             peer: PeerProgress(p.match, p.next, p.state.name, p.recent_active)
             for peer, p in self._state.progress.items()
         }
+
+    # -- aliases for backward compatibility
+
+    def feed_learners(self, most: int) -> None:
+        """Alias of `replicate_to_learners`."""
+        self.replicate_to_learners(most)
+
+    def committed_behind(self, peer: int, index: int, term: int) -> Append | None:
+        """Alias of `committed_after`."""
+        return self.committed_after(peer, index, term)
+
+    def give_up_leader(self) -> None:
+        """Alias of `report_leader_lost`."""
+        self.report_leader_lost()
+
+    def abstain(self, abstains: bool) -> None:
+        """Alias of `suppress_campaigns`."""
+        self.suppress_campaigns(abstains)
+
+    @property
+    def offered(self) -> bool:
+        """Alias of `sent_timeout_now`."""
+        return self.sent_timeout_now
+
+    @property
+    def learners_wait(self) -> bool:
+        """Alias of `has_lagging_learners`."""
+        return self.has_lagging_learners
+
+    @property
+    def disk_hangs(self) -> bool:
+        """Alias of `disk_stalled`."""
+        return self.disk_stalled
+
+    @property
+    def filed_conf_changes(self) -> list[int]:
+        """Alias of `unloaded_conf_changes`."""
+        return self.unloaded_conf_changes
+
+    @property
+    def wanted_snapshot(self) -> SnapshotMeta | None:
+        """Alias of `pending_snapshot`."""
+        return self.pending_snapshot

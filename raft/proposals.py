@@ -45,7 +45,7 @@ def propose(state: State, datas: Sequence[bytes]) -> None:
     if state.leader_id == NO_NODE:
         raise ProposalDropped(DropReason.NO_LEADER)
     serial = _next_serial(state)
-    state.now.append(
+    state.messages.append(
         ForwardProposal(
             state.id, state.leader_id, state.term, state.forward_epoch, serial, tuple(datas)
         )
@@ -86,7 +86,7 @@ def propose_conf_change(state: State, change: ConfChange) -> None:
     if state.leader_id == NO_NODE:
         raise ConfChangeRejected(RejectReason.NO_LEADER)
     serial = _next_serial(state)
-    state.now.append(
+    state.messages.append(
         ForwardConfChange(
             state.id, state.leader_id, state.term, state.forward_epoch, serial, change.encode()
         )

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raft.learners import feed_for_client
+from raft.learners import replicate_for_client
 from raft.limits import FORWARDED_READ_TIMEOUTS, READS_WAITING_MAX
 from raft.messages import ForwardRead, Heartbeat, ReadReply
 from raft.quorum import has_quorum
@@ -64,15 +64,17 @@ def handle_forward_read(state: State, message: ForwardRead) -> None:
 
 
 def _reply(state: State, requester: int, index: int, contexts: Iterable[int]) -> None:
-    state.now.append(ReadReply(state.id, requester, state.term, index, tuple(contexts)))
-    feed_for_client(state, requester)
+    state.messages.append(ReadReply(state.id, requester, state.term, index, tuple(contexts)))
+    replicate_for_client(state, requester)
 
 
 def flush_reads(state: State) -> None:
     """Starts a round or forwards the queued reads. Called while building a Ready."""
     reads = state.reads
     if reads.unsent:
-        state.now.append(ForwardRead(state.id, state.leader_id, state.term, tuple(reads.unsent)))
+        state.messages.append(
+            ForwardRead(state.id, state.leader_id, state.term, tuple(reads.unsent))
+        )
         reads.unsent = []
     if reads.waiting and not reads.round_reads and can_begin_round(state):
         _begin_round(state)
@@ -95,7 +97,7 @@ def _begin_round(state: State) -> None:
     for peer in state.conf.voters:
         if peer != state.id:
             known = min(state.progress[peer].match, state.log.commit)
-            state.now.append(Heartbeat(state.id, peer, state.term, known, reads.round_id))
+            state.messages.append(Heartbeat(state.id, peer, state.term, known, reads.round_id))
 
 
 def confirm(state: State, peer: int, read_id: int) -> None:

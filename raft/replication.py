@@ -11,14 +11,18 @@
 from __future__ import annotations
 
 from raft.fetching import fetch_for_peer
-from raft.learners import beat, feed_waiting_learners, record_relayed_entries
+from raft.learners import (
+    next_heartbeat_targets,
+    record_relayed_entries,
+    replicate_to_waiting_learners,
+)
 from raft.limits import PROBE_BYTES_MAX
 from raft.messages import Append, AppendReply, CommitNotice, Heartbeat, HeartbeatReply
 from raft.progress import Progress, ProgressState
 from raft.quorum import committed_index
 from raft.reads import confirm
 from raft.state import State
-from raft.transfer import hand_over_if_level, retire_when_known
+from raft.transfer import retire_when_known, send_timeout_now_if_caught_up
 from raft.types import Entry, EntryKind
 
 __all__ = (
@@ -47,8 +51,8 @@ def flush_appends(state: State) -> None:
     for peer in state.conf.voters:
         if peer != state.id:
             _flush_peer(state, peer, state.progress[peer])
-    if state.feeding.due:
-        due, state.feeding.due = state.feeding.due, set()
+    if state.learner_schedule.due:
+        due, state.learner_schedule.due = state.learner_schedule.due, set()
         for peer in sorted(due & state.progress.keys()):
             if state.progress[peer].relayed_until <= state.ticks:
                 _flush_peer(state, peer, state.progress[peer])
@@ -74,7 +78,7 @@ def _flush_peer(state: State, peer: int, progress: Progress) -> None:
         _send_append(state, peer, progress, with_entries=False)
     elif progress.sent_commit < (known := min(progress.match, log.commit)):
         progress.sent_commit = known
-        state.now.append(CommitNotice(state.id, peer, state.term, known))
+        state.messages.append(CommitNotice(state.id, peer, state.term, known))
 
 
 def _send_append(state: State, peer: int, progress: Progress, *, with_entries: bool) -> bool:
@@ -101,7 +105,9 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
         progress.probe_sent = True
     progress.force_append = False
     progress.sent_commit = log.commit
-    state.now.append(Append(state.id, peer, state.term, prev_index, prev_term, log.commit, entries))
+    state.messages.append(
+        Append(state.id, peer, state.term, prev_index, prev_term, log.commit, entries)
+    )
     return True
 
 
@@ -141,11 +147,11 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
     if message.sender not in state.conf.voters:
         if progress.state is not before or progress.next <= progress.sent_commit:
             # The learner still lacks entries that were committed at its last update.
-            state.feeding.due.add(message.sender)
+            state.learner_schedule.due.add(message.sender)
         return
     if advanced:
         commit_by_counting(state)
-        hand_over_if_level(state, message.sender)
+        send_timeout_now_if_caught_up(state, message.sender)
     # The window may have capacity again. For an idle follower, this check is the only work.
     if progress.next <= state.log.last_index or progress.sent_commit < state.log.commit:
         state.flush = True
@@ -165,8 +171,8 @@ def commit_by_counting(state: State) -> None:
     _release_proposals(state)
     state.flush = True
     if state.conf.learners:
-        state.feeding.waits = True
-        feed_waiting_learners(state)
+        state.learner_schedule.waits = True
+        replicate_to_waiting_learners(state)
 
 
 def _release_proposals(state: State) -> None:
@@ -190,10 +196,10 @@ def broadcast_heartbeat(state: State) -> None:
     """Sends heartbeats, each with the commit index capped at the receiver's match index."""
     read_id = state.reads.round_id if state.reads.round_reads else 0
     commit = state.log.commit
-    for peer in (*state.conf.voters, *beat(state)):
+    for peer in (*state.conf.voters, *next_heartbeat_targets(state)):
         if peer != state.id:
             known = min(state.progress[peer].match, commit)
-            state.now.append(Heartbeat(state.id, peer, state.term, known, read_id))
+            state.messages.append(Heartbeat(state.id, peer, state.term, known, read_id))
 
 
 def handle_heartbeat_reply(state: State, message: HeartbeatReply) -> None:

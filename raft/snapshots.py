@@ -50,7 +50,7 @@ def handle_install(state: State, message: InstallSnapshot) -> None:
         # The log already covers the snapshot. Keep it and just advance the commit index.
         log.commit_to(meta.index)
         acknowledge(state, message.sender, log.commit)
-    elif log.applied < log.handed or state.pending_snapshot is not None:
+    elif log.applied < log.applying or state.pending_snapshot is not None:
         # Defer the snapshot: the configuration must not change while entries are being applied.
         state.held_snapshot = message
     else:
@@ -72,7 +72,7 @@ def take_held(state: State) -> InstallSnapshot | None:
     message = state.held_snapshot
     if message is None or state.pending_snapshot is not None:
         return None
-    if state.log.applied < state.log.handed:
+    if state.log.applied < state.log.applying:
         return None
     state.held_snapshot = None
     return message

@@ -2,10 +2,10 @@
 
 1. Protocol decisions belong in the topic modules (`election`, `replication`, ...). Transitions only
    reset state that the new role must not inherit.
-2. `now` holds messages that can be sent immediately. `after` holds messages that depend on a write:
-   they are attached to a Persist and sent when it completes (R8). The same applies to a node's own
-   vote and entries: they count toward a quorum only once `disk` and `log.stable` show that they are
-   durable.
+2. `messages` holds messages that can be sent immediately. `messages_after_persist` holds messages
+   that depend on a write: they are attached to a Persist and sent when it completes (R8). The same
+   applies to a node's own vote and entries: they count toward a quorum only once `disk` and
+   `log.stable` show that they are durable.
 3. (term, vote) never moves backward, a node votes once per term, and a leader never modifies an
    entry that it has appended.
 """
@@ -33,7 +33,7 @@ from raft.types import (
     SnapshotMeta,
 )
 
-__all__ = ("Feeding", "ReadQueue", "State")
+__all__ = ("Feeding", "LearnerSchedule", "ReadQueue", "State")
 
 
 class ReadQueue:
@@ -84,7 +84,7 @@ class ReadQueue:
         self.forwarded = {}
 
 
-class Feeding:
+class LearnerSchedule:
     """Leader: the replication schedule for learners, maintained by `learners`."""
 
     __slots__ = ("beats", "client_waits", "due", "next", "waits")
@@ -107,19 +107,17 @@ class State:
     """The state of one node. Internal to the package; callers use `node.RaftNode`."""
 
     __slots__ = (
-        "abstains",
-        "after",
+        "campaigns_suppressed",
         "commit_on_disk",
         "conf",
         "config",
         "disk",
         "election_elapsed",
         "election_timeout",
-        "feeding",
         "fetches",
         "fetching_backlog",
-        "fired_beat",
         "fired_election",
+        "fired_heartbeat",
         "flush",
         "forward_epoch",
         "forward_serial",
@@ -131,11 +129,12 @@ class State:
         "id",
         "leader_id",
         "learned_commit_term",
+        "learner_schedule",
         "log",
         "lost_term",
         "members",
-        "now",
-        "offered",
+        "messages",
+        "messages_after_persist",
         "pace",
         "pending_snapshot",
         "progress",
@@ -143,6 +142,7 @@ class State:
         "report_at",
         "retire_index",
         "role",
+        "sent_timeout_now",
         "slow_disk",
         "snapshot_targets",
         "term",
@@ -187,7 +187,7 @@ class State:
         self.term_start = 0
         """The index of this leader's initial empty entry. Commit >= term_start means that an entry
         of its own term is committed."""
-        self.feeding = Feeding()
+        self.learner_schedule = LearnerSchedule()
         self.uncommitted_bytes = 0
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The last index and size of each proposal batch that is uncommitted or not yet locally
@@ -197,7 +197,7 @@ class State:
         self.slow_disk = SlowDiskDetector(self.write_timeout_ticks, config.election_ticks)
         self.transferee = NO_NODE
         self.transfer_elapsed = 0
-        self.offered = False
+        self.sent_timeout_now = False
         """Whether another node was sent TimeoutNow in this term. It may campaign at any time."""
         self.retire_index = 0
         """Nonzero if this leader was removed. It steps down once a majority of the others knows
@@ -218,7 +218,7 @@ class State:
 
         # Elections and timers.
         self.votes: dict[int, bool] = {}
-        self.abstains = False
+        self.campaigns_suppressed = False
         """Whether the caller has disabled campaigning. The node still votes."""
         self.lost_term = 0
         """The term whose leader this node has given up on; 0 if it has had contact since."""
@@ -231,7 +231,7 @@ class State:
         # A stall produces a burst of ticks. A timer that has fired is suppressed until the caller
         # takes the messages, so a burst causes at most one election or quorum check (R14).
         self.fired_election = False
-        self.fired_beat = False
+        self.fired_heartbeat = False
 
         # Requests that this node forwards to the leader.
         self.reads = ReadQueue()
@@ -240,8 +240,8 @@ class State:
         self.forward_serial = 0
 
         # Output for the next Ready, and deferred work.
-        self.now: list[Message] = []
-        self.after: list[Message] = []
+        self.messages: list[Message] = []
+        self.messages_after_persist: list[Message] = []
         self.flush = False
         """Whether the leader has appends for voters. They are created when the caller takes a
         Ready, so that all entries proposed until then share one message per follower."""
@@ -281,14 +281,14 @@ class State:
         if peer in self.conf.voters:
             self.flush = True
         else:
-            self.feeding.due.add(peer)
+            self.learner_schedule.due.add(peer)
 
     def serve_all(self) -> None:
         """Leader: schedules appends to all peers for the next Ready."""
         self.flush = True
         for learner in self.conf.learners:
             self.progress[learner].relayed_until = 0
-            self.feeding.due.add(learner)
+            self.learner_schedule.due.add(learner)
 
     @property
     def is_voter(self) -> bool:
@@ -346,7 +346,7 @@ class State:
             self.vote = NO_NODE
             # Pending replies from an older term are useless to their receivers, and the entries
             # that they acknowledge may be overwritten before they are sent.
-            self.after.clear()
+            self.messages_after_persist.clear()
         self.reads.fail_all(self.id)
         self.leader_id = NO_NODE
         self.votes = {}
@@ -358,13 +358,13 @@ class State:
         self.pace.forget()
         self.slow_disk.reset()
         self.transferee = NO_NODE
-        self.offered = False
+        self.sent_timeout_now = False
         self.retire_index = 0
         self.forwards_seen = {}
         self.held_forwards.clear()
         self.held_forward_bytes = 0
         self.flush = False
-        self.feeding = Feeding()
+        self.learner_schedule = LearnerSchedule()
         self.snapshot_targets = []
         self.heartbeat_elapsed = 0
         self._restart_election_timer()
@@ -431,7 +431,7 @@ class State:
         return self.config.write_patience_timeouts * self.config.election_ticks
 
     @property
-    def disk_hangs(self) -> bool:
+    def disk_stalled(self) -> bool:
         """Whether the outstanding write is considered stalled."""
         return 0 < self.write_overdue_at <= self.ticks
 
@@ -445,17 +445,82 @@ class State:
             and self.disk.vote == self.vote
             and self.pending_snapshot is None
         ):
-            self.now.append(message)
+            self.messages.append(message)
             return
-        after = self.after
-        if after and type(message) is AppendReply:
+        queue = self.messages_after_persist
+        if queue and type(message) is AppendReply:
             # Acknowledgments are cumulative, so send only the latest of a burst.
-            last = after[-1]
+            last = queue[-1]
             if type(last) is AppendReply and last.to == message.to and last.index <= message.index:
-                after[-1] = message
+                queue[-1] = message
                 return
-        after.append(message)
+        queue.append(message)
 
     def hard_state(self) -> HardState:
-        """Returns the state that must be durable before the messages in `after` are sent."""
+        """Returns the state that must be durable before `messages_after_persist` are sent."""
         return HardState(self.term, self.vote, self.log.commit)
+
+    # -- aliases for backward compatibility
+
+    @property
+    def now(self) -> list[Message]:
+        """Alias of `messages`."""
+        return self.messages
+
+    @now.setter
+    def now(self, value: list[Message]) -> None:
+        self.messages = value
+
+    @property
+    def after(self) -> list[Message]:
+        """Alias of `messages_after_persist`."""
+        return self.messages_after_persist
+
+    @after.setter
+    def after(self, value: list[Message]) -> None:
+        self.messages_after_persist = value
+
+    @property
+    def feeding(self) -> LearnerSchedule:
+        """Alias of `learner_schedule`."""
+        return self.learner_schedule
+
+    @feeding.setter
+    def feeding(self, value: LearnerSchedule) -> None:
+        self.learner_schedule = value
+
+    @property
+    def offered(self) -> bool:
+        """Alias of `sent_timeout_now`."""
+        return self.sent_timeout_now
+
+    @offered.setter
+    def offered(self, value: bool) -> None:
+        self.sent_timeout_now = value
+
+    @property
+    def abstains(self) -> bool:
+        """Alias of `campaigns_suppressed`."""
+        return self.campaigns_suppressed
+
+    @abstains.setter
+    def abstains(self, value: bool) -> None:
+        self.campaigns_suppressed = value
+
+    @property
+    def fired_beat(self) -> bool:
+        """Alias of `fired_heartbeat`."""
+        return self.fired_heartbeat
+
+    @fired_beat.setter
+    def fired_beat(self, value: bool) -> None:
+        self.fired_heartbeat = value
+
+    @property
+    def disk_hangs(self) -> bool:
+        """Alias of `disk_stalled`."""
+        return self.disk_stalled
+
+
+# Aliases for backward compatibility.
+Feeding = LearnerSchedule

@@ -8,7 +8,7 @@ from raft.quorum import has_quorum
 from raft.reads import expire_forwarded
 from raft.replication import broadcast_heartbeat
 from raft.state import State
-from raft.transfer import give_up_late_transfer, leave_hung_disk, leave_slow_disk
+from raft.transfer import abort_late_transfer, transfer_if_disk_slow, transfer_if_disk_stalled
 from raft.types import NO_NODE, Role
 
 __all__ = ("tick",)
@@ -39,9 +39,9 @@ def _tick_follower(state: State) -> None:
 
 
 def _tick_leader(state: State) -> None:
-    give_up_late_transfer(state)
-    leave_hung_disk(state)
-    leave_slow_disk(state)
+    abort_late_transfer(state)
+    transfer_if_disk_stalled(state)
+    transfer_if_disk_slow(state)
     take_held_forwards(state)
     if not state.fired_election:
         state.election_elapsed += 1
@@ -52,12 +52,12 @@ def _tick_leader(state: State) -> None:
                 state.become_follower(state.term, NO_NODE)
                 return
     state.heartbeat_elapsed += 1
-    if state.heartbeat_elapsed >= state.config.heartbeat_ticks and not state.fired_beat:
+    if state.heartbeat_elapsed >= state.config.heartbeat_ticks and not state.fired_heartbeat:
         state.heartbeat_elapsed = 0
         broadcast_heartbeat(state)
         # If no message was queued (only learners, none of them due), there may be no Ready to reset
         # the flag.
-        state.fired_beat = bool(state.now)
+        state.fired_heartbeat = bool(state.messages)
 
 
 def _quorum_is_active(state: State) -> bool:

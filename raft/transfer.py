@@ -19,11 +19,15 @@ from raft.state import State
 from raft.types import NO_NODE, Role
 
 __all__ = (
+    "abort_late_transfer",
     "give_up_late_transfer",
     "hand_over_if_level",
     "leave_hung_disk",
     "leave_slow_disk",
     "retire_when_known",
+    "send_timeout_now_if_caught_up",
+    "transfer_if_disk_slow",
+    "transfer_if_disk_stalled",
     "transfer_leader",
 )
 
@@ -44,17 +48,17 @@ def transfer_leader(state: State, target: int) -> None:
     state.transferee = target
     state.transfer_elapsed = 0
     state.flush = True
-    hand_over_if_level(state, target)
+    send_timeout_now_if_caught_up(state, target)
 
 
-def hand_over_if_level(state: State, peer: int) -> None:
+def send_timeout_now_if_caught_up(state: State, peer: int) -> None:
     """Sends TimeoutNow to the transfer target once its log has caught up."""
     if peer == state.transferee and state.progress[peer].match == state.log.last_index:
-        state.offered = True
-        state.now.append(TimeoutNow(state.id, peer, state.term))
+        state.sent_timeout_now = True
+        state.messages.append(TimeoutNow(state.id, peer, state.term))
 
 
-def give_up_late_transfer(state: State) -> None:
+def abort_late_transfer(state: State) -> None:
     """Aborts a transfer after an election timeout. Called on every tick."""
     if state.transferee != NO_NODE:
         state.transfer_elapsed += 1
@@ -62,14 +66,14 @@ def give_up_late_transfer(state: State) -> None:
             state.transferee = NO_NODE
 
 
-def leave_hung_disk(state: State) -> None:
+def transfer_if_disk_stalled(state: State) -> None:
     """Transfers leadership if the disk is stalled and the others commit without it.
 
     Called on every tick of a leader. If a transfer fails, the next candidate is tried after another
     write timeout.
     """
     log = state.log
-    if not state.disk_hangs or log.commit <= log.stable or state.transferee != NO_NODE:
+    if not state.disk_stalled or log.commit <= log.stable or state.transferee != NO_NODE:
         return
     rounds, rest = divmod(state.ticks - state.write_overdue_at, state.write_timeout_ticks)
     if rest:
@@ -80,7 +84,7 @@ def leave_hung_disk(state: State) -> None:
     transfer_leader(state, successors[rounds % len(successors)])
 
 
-def leave_slow_disk(state: State) -> None:
+def transfer_if_disk_slow(state: State) -> None:
     """Transfers leadership if the disk is persistently slow. Called on every tick of a leader."""
     log, progress = state.log, state.progress
     up_to_date = [peer for peer in state.conf.voters if progress[peer].match >= log.commit]
@@ -101,4 +105,11 @@ def retire_when_known(state: State) -> None:
     successor = max(informed, key=lambda peer: state.progress[peer].match)
     hand_over = TimeoutNow(state.id, successor, state.term)
     state.become_follower(state.term, NO_NODE)
-    state.now.append(hand_over)
+    state.messages.append(hand_over)
+
+
+# Aliases for backward compatibility.
+hand_over_if_level = send_timeout_now_if_caught_up
+give_up_late_transfer = abort_late_transfer
+leave_hung_disk = transfer_if_disk_stalled
+leave_slow_disk = transfer_if_disk_slow

@@ -26,6 +26,7 @@ __all__ = (
     "ReadState",
     "Role",
     "SnapshotMeta",
+    "UnloadedLog",
     "new_entry",
 )
 
@@ -54,7 +55,7 @@ new_entry: Final = cast("Callable[[Iterable[object]], Entry]", partial(tuple.__n
 `Entry(...)` and costs a third as much."""
 
 
-class Filed(NamedTuple):
+class UnloadedLog(NamedTuple):
     """The metadata of the part of the log that is in the caller's files but not in memory."""
 
     floor: tuple[int, int]
@@ -154,3 +155,7 @@ class ConfChange(NamedTuple):
             raise ValueError(f"a configuration change of {len(data)} bytes is too short")
         kind, node_id = _CONF_CHANGE_HEAD.unpack_from(data)
         return cls(ConfChangeKind(kind), node_id, data[_CONF_CHANGE_HEAD.size :])
+
+
+# Aliases for backward compatibility.
+Filed = UnloadedLog

@@ -93,7 +93,7 @@ class OwnedKeys:
             ),
             _row(_INTERNAL + b"identity/issued/", counted),
             _row(names.ADDRESSES_PREFIX, local),
-            _row(names.GUARDS_PREFIX, local),
+            _row(names.SELF_PRESERVATION_PREFIX, local),
             _row(names.CHECKERS_PREFIX, local),
             _row(names.TLS_CHECKERS_PREFIX, local),
             _row(names.EXTENDED_CHECKERS_PREFIX, local),

@@ -32,29 +32,29 @@ __all__ = (
     "DEFAULT_NAMESPACE",
     "EXTENDED_CHECKERS_PREFIX",
     "GATEWAY_PREFIX",
-    "GUARDS_PREFIX",
     "MESH_PREFIX",
     "NAMESPACES_PREFIX",
     "NODES_PREFIX",
+    "SELF_PRESERVATION_PREFIX",
     "SERVICES_PREFIX",
     "SETTINGS_PREFIX",
     "TLS_CHECKERS_PREFIX",
     "USAGE_PREFIX",
     "InstanceName",
-    "ValidationError",
     "ServiceName",
+    "ValidationError",
     "address_key",
     "check_instance_id",
-    "checker_key",
-    "checker_of_key",
     "check_label",
     "check_service",
-    "guard_key",
+    "checker_key",
+    "checker_of_key",
     "instance_key",
     "namespace_key",
     "namespace_of_key",
     "node_key",
     "node_of_key",
+    "self_preservation_key",
     "service_of_key",
     "service_prefix",
     "settings_key",
@@ -63,7 +63,7 @@ __all__ = (
 
 SERVICES_PREFIX: Final = b"/kvstore/services/"
 SETTINGS_PREFIX: Final = b"/kvstore/settings/"
-GUARDS_PREFIX: Final = b"/kvstore/guards/"
+SELF_PRESERVATION_PREFIX: Final = b"/kvstore/guards/"
 NAMESPACES_PREFIX: Final = b"/kvstore/namespaces/"
 CHECKERS_PREFIX: Final = b"/kvstore/checkers/"
 TLS_CHECKERS_PREFIX: Final = b"/kvstore/tls-checkers/"
@@ -142,9 +142,9 @@ def settings_key(name: ServiceName) -> bytes:
     return SETTINGS_PREFIX + f"{name.namespace}/{name.service}".encode()
 
 
-def guard_key(name: ServiceName) -> bytes:
+def self_preservation_key(name: ServiceName) -> bytes:
     """Returns the key of a service's self-preservation record."""
-    return GUARDS_PREFIX + f"{name.namespace}/{name.service}".encode()
+    return SELF_PRESERVATION_PREFIX + f"{name.namespace}/{name.service}".encode()
 
 
 def address_key(name: ServiceName) -> bytes:

@@ -49,7 +49,7 @@ from kvstore.store.statemachine import DELETE, Change, Job, StateView
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Catalog", "Delta", "CatalogEntry", "SelfPreservationRecord", "Service", "Subscription")
+__all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Service", "Subscription")
 
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
@@ -180,9 +180,9 @@ class Catalog:
         return self._content.settings.get(name, _DEFAULTS)
 
     @property
-    def guards(self) -> Mapping[ServiceName, SelfPreservationRecord]:
+    def self_preservation(self) -> Mapping[ServiceName, SelfPreservationRecord]:
         """Self-preservation records of the services for which it is active."""
-        return self._content.guards
+        return self._content.self_preservation
 
     @property
     def checkers(self) -> frozenset[int]:
@@ -231,9 +231,9 @@ class Catalog:
         return self._content.address_tables.consul_keys
 
     @property
-    def strays(self) -> Mapping[bytes, str]:
+    def invalid_keys(self) -> Mapping[bytes, str]:
         """Invalid keys under the registry's prefixes, with their errors."""
-        return self._content.strays
+        return self._content.invalid_keys
 
     # ---- subscriptions -------------------------------------------------------------------
 
@@ -425,14 +425,14 @@ class _Content:
         """Entries by lease. If several keys share a lease, the most recently written one."""
         self.namespaces: set[str] = set()
         self.settings: dict[ServiceName, SelfPreservationSettings] = {}
-        self.guards: dict[ServiceName, SelfPreservationRecord] = {}
+        self.self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
         self.checkers: frozenset[int] = frozenset()
         self.tls_checkers: frozenset[int] = frozenset()
         self.extended_checkers: frozenset[int] = frozenset()
         self.documents = ResourceTable()
         self.gateway = ResourceTable()
         self.address_tables = AddressTables()
-        self.strays: dict[bytes, str] = {}
+        self.invalid_keys: dict[bytes, str] = {}
 
     def take(self, change: Change, removal_reason: Reason | None) -> Delta | None:
         """Applies a change and returns the resulting instance delta, if any."""
@@ -444,15 +444,17 @@ class _Content:
         self, key: bytes, kv: Any, revision: int, removal_reason: Reason | None = None
     ) -> Delta | None:
         """Applies a key's current state. `kv` is None if the key was deleted."""
-        if self.strays:
-            self.strays.pop(key, None)
+        if self.invalid_keys:
+            self.invalid_keys.pop(key, None)
         try:
             if key.startswith(names.SERVICES_PREFIX):
                 return self._instance(names.split_key(key), kv, revision, removal_reason)
             if key.startswith(names.SETTINGS_PREFIX):
                 self._settings(names.service_of_key(key, names.SETTINGS_PREFIX), kv)
-            elif key.startswith(names.GUARDS_PREFIX):
-                self._guard(names.service_of_key(key, names.GUARDS_PREFIX), kv)
+            elif key.startswith(names.SELF_PRESERVATION_PREFIX):
+                self._put_self_preservation(
+                    names.service_of_key(key, names.SELF_PRESERVATION_PREFIX), kv
+                )
             elif key.startswith(names.NAMESPACES_PREFIX):
                 self._namespace(names.namespace_of_key(key), kv)
             elif key.startswith(names.CHECKERS_PREFIX):
@@ -472,7 +474,7 @@ class _Content:
                 self.address_tables.put(key, kv)
         except ValidationError as error:
             if kv is not None:
-                self.strays[key] = str(error)
+                self.invalid_keys[key] = str(error)
         return None
 
     def _instance(
@@ -521,11 +523,13 @@ class _Content:
             except (ValueError, RecursionError) as error:
                 raise ValidationError(f"invalid settings for {service}: {error}") from error
 
-    def _guard(self, service: ServiceName, kv: Any) -> None:
+    def _put_self_preservation(self, service: ServiceName, kv: Any) -> None:
         if kv is None:
-            self.guards.pop(service, None)
+            self.self_preservation.pop(service, None)
             return
-        self.guards[service] = SelfPreservationRecord(kv.mod_revision, json_object(kv.value))
+        self.self_preservation[service] = SelfPreservationRecord(
+            kv.mod_revision, json_object(kv.value)
+        )
 
     def _namespace(self, namespace: str, kv: Any) -> None:
         (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)
@@ -533,7 +537,7 @@ class _Content:
 
 def _service_of(key: bytes) -> ServiceName | None:
     """Returns the service that a key belongs to, even if the key is invalid."""
-    for prefix in (names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.GUARDS_PREFIX):
+    for prefix in (names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.SELF_PRESERVATION_PREFIX):
         if key.startswith(prefix):
             namespace, _, rest = key[len(prefix) :].decode("utf-8", "replace").partition("/")
             return ServiceName(namespace, rest.partition("/")[0])

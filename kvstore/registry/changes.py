@@ -103,7 +103,7 @@ class Writer:
         for item in items:
             note_key(item.key)
         try:
-            response = await self._node.submit_batch(items, principal=PRINCIPAL.get())
+            response = await self._node.write_batch_async(items, principal=PRINCIPAL.get())
             if not lacked_space(response) or not self._may_use_reserve(items):
                 return response.revision, response.outcomes
         except EtcdError as error:
@@ -151,7 +151,7 @@ class Writer:
             success=[RequestOp(request_put=PutRequest(key=key, value=value))],
         )
         try:
-            result = await node.submit(
+            result = await node.write_async(
                 CommandKind.TXN, request.SerializeToString(), PRINCIPAL.get()
             )
         except EtcdError as error:
@@ -166,9 +166,9 @@ class Writer:
         """Revokes a lease unless it has keys. After an error, it expires on its own."""
         node = self._node
         try:
-            if not await node.reading(lambda view: view.lease_keys(lease), linearizable=False):
+            if not await node.read_async(lambda view: view.lease_keys(lease), linearizable=False):
                 payload = LeaseRevokeRequest(ID=lease).SerializeToString()
-                await node.submit(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
+                await node.write_async(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
         except EtcdError as error:
             detach(error)
 
@@ -394,7 +394,9 @@ class WriteBatcher:
             new_leases.enter_context(self._node.renewals.keeping_alive(leases, batch[0].principal))
         with TraceScope([trace for each in batch for trace in each.traces]):
             items = [each.item for each in batch]
-            self._node.batch(items, done, if_term=batch[0].if_term, principal=batch[0].principal)
+            self._node.write_batch(
+                items, done, if_term=batch[0].if_term, principal=batch[0].principal
+            )
 
 
 def _entry_key(write: _QueuedWrite) -> tuple[bytes, int]:

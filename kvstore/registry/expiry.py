@@ -34,11 +34,11 @@ from kvstore.errors import EtcdError
 from kvstore.model.instances import ValidationError, encode
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import (
-    GUARDS_PREFIX,
+    SELF_PRESERVATION_PREFIX,
     InstanceName,
     ServiceName,
-    guard_key,
     instance_key,
+    self_preservation_key,
     service_of_key,
 )
 from kvstore.model.times import milliseconds, rfc3339
@@ -63,18 +63,20 @@ _HOLDING: Final = "holding"
 class _TrackedService:
     """The leader's tracking state for one service."""
 
-    __slots__ = ("guard", "released", "total")
+    __slots__ = ("released", "self_preservation", "total")
 
-    def __init__(self, guard: SelfPreservation) -> None:
-        self.guard = guard
+    def __init__(self, self_preservation: SelfPreservation) -> None:
+        self.self_preservation = self_preservation
         self.total = 0
         self.released: tuple[int, ...] = ()
         """The instances that were released when self-preservation last ended."""
 
 
 class ExpiryManager:
-    """Expires instances while this member is the leader. `led`, `renewed` and `held` are member
-    hooks."""
+    """Expires instances while this member is the leader.
+
+    `leadership_changed`, `renewed` and `holds_lease` are member hooks.
+    """
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
@@ -102,15 +104,15 @@ class ExpiryManager:
 
     # ---- member hooks --------------------------------------------------------------------
 
-    def led(self, leads: bool) -> None:
+    def leadership_changed(self, is_leader: bool) -> None:
         """Handles gaining or losing leadership."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
         self._reset()
-        self._preparing = leads
-        if leads and not self._stopped:
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="keeper")
+        self._preparing = is_leader
+        if is_leader and not self._stopped:
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="expiry")
 
     async def stop(self) -> None:
         """Stops permanently, before the member transfers leadership.
@@ -130,10 +132,12 @@ class ExpiryManager:
             self._overdue.pop(lease, None)
             self._confirmed.discard(lease)
             service = self._names[lease].of
-            watched = self._services[service]
-            self._apply_decision(service, watched.guard.discard((lease,), watched.total))
+            tracked = self._services[service]
+            self._apply_decision(
+                service, tracked.self_preservation.discard((lease,), tracked.total)
+            )
 
-    def held(self, lease: int) -> bool:
+    def holds_lease(self, lease: int) -> bool:
         """Returns whether this manager, rather than the lessor, is responsible for expiring the
         lease.
 
@@ -164,7 +168,7 @@ class ExpiryManager:
         for catalog_service in self._catalog.services.values():
             self._pending.update((entry.name, []) for entry in catalog_service.entries.values())
         await self._process_pending()
-        for service, record in list(self._catalog.guards.items()):
+        for service, record in list(self._catalog.self_preservation.items()):
             if not self._is_engaged(service):
                 self._resume(service, record.fields)
         self._preparing = False
@@ -179,7 +183,7 @@ class ExpiryManager:
         lease = entry.lease
         if lease not in self._liveness:
             self._names[lease] = entry.name
-            self._watched(entry.name.of).total += 1
+            self._tracked(entry.name.of).total += 1
         silent = instance.silent or instance.stale
         self._liveness.track(
             TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._now()
@@ -210,25 +214,25 @@ class ExpiryManager:
         self._todo.pop(lease, None)
         self._overdue.pop(lease, None)
         self._confirmed.discard(lease)
-        watched = self._services[name.of]
-        watched.total -= 1
-        self._apply_decision(name.of, watched.guard.discard((lease,), watched.total))
+        tracked = self._services[name.of]
+        tracked.total -= 1
+        self._apply_decision(name.of, tracked.self_preservation.discard((lease,), tracked.total))
         self._drop_if_idle(name.of)
 
     def _drop_if_idle(self, service: ServiceName) -> None:
-        watched = self._services[service]
-        if watched.guard.idle:
+        tracked = self._services[service]
+        if tracked.self_preservation.idle:
             self._active.pop(service, None)
-            if not watched.total:
+            if not tracked.total:
                 del self._services[service]
 
-    def _watched(self, service: ServiceName) -> _TrackedService:
-        watched = self._services.get(service)
-        if watched is None:
-            watched = self._services[service] = _TrackedService(
+    def _tracked(self, service: ServiceName) -> _TrackedService:
+        tracked = self._services.get(service)
+        if tracked is None:
+            tracked = self._services[service] = _TrackedService(
                 SelfPreservation(self._catalog.settings(service))
             )
-        return watched
+        return tracked
 
     def _resume(self, service: ServiceName, record_fields: Any) -> None:
         """Resumes self-preservation that the previous leader activated."""
@@ -241,18 +245,18 @@ class ExpiryManager:
             until_ms = milliseconds(str(record_fields.get("until", "")))
         except ValidationError:
             until_ms = 0
-        watched = self._watched(service)
+        tracked = self._tracked(service)
         # The deadline is on the previous leader's clock. The local clock may be ahead of it,
         # whereas log time tends to lag.
         now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
-        left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.GUARD_HOLD_MAX_S)
-        watched.guard.resume(held, self._now() + left_s)
+        left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
+        tracked.self_preservation.resume(held, self._now() + left_s)
         self._liveness.hold(held)
         self._active[service] = None
         self._written[service] = b""
         if record_fields.get("state") == CONFIRMED:
-            self._apply_decision(service, watched.guard.confirm())
-        self._apply_decision(service, watched.guard.discard((), watched.total))
+            self._apply_decision(service, tracked.self_preservation.confirm())
+        self._apply_decision(service, tracked.self_preservation.discard((), tracked.total))
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
         """Handles catalog changes."""
@@ -303,11 +307,13 @@ class ExpiryManager:
             self._todo[lease] = None
             missed.setdefault(self._names[lease].of, []).append(lease)
         for service, leases in missed.items():
-            watched = self._services[service]
-            if not watched.guard.engaged:
-                watched.guard.settings = self._catalog.settings(service)
+            tracked = self._services[service]
+            if not tracked.self_preservation.engaged:
+                tracked.self_preservation.settings = self._catalog.settings(service)
             self._active[service] = None
-            self._apply_decision(service, watched.guard.record_missed(leases, now, watched.total))
+            self._apply_decision(
+                service, tracked.self_preservation.record_missed(leases, now, tracked.total)
+            )
         for lease in due.overdue:
             self._overdue[lease] = None
         for service in list(self._active):
@@ -315,51 +321,53 @@ class ExpiryManager:
             if alerted is None:
                 del self._active[service]
                 continue
-            self._apply_operator_action(service, alerted.guard)
-            self._apply_decision(service, alerted.guard.tick(now))
+            self._apply_operator_action(service, alerted.self_preservation)
+            self._apply_decision(service, alerted.self_preservation.tick(now))
             self._drop_if_idle(service)
         if not self._preparing:
             # A write with an unknown outcome can create a record after self-preservation has ended.
-            for service in self._catalog.guards:
+            for service in self._catalog.self_preservation:
                 if not self._is_engaged(service):
                     self._dirty_records[service] = None
 
-    def _apply_operator_action(self, service: ServiceName, guard: SelfPreservation) -> None:
+    def _apply_operator_action(
+        self, service: ServiceName, self_preservation: SelfPreservation
+    ) -> None:
         """Lifts self-preservation if its record was deleted, or confirms it if the record is
         confirmed."""
-        if not guard.engaged or service not in self._written:
+        if not self_preservation.engaged or service not in self._written:
             return
-        record = self._catalog.guards.get(service)
+        record = self._catalog.self_preservation.get(service)
         if record is None:
-            self._apply_decision(service, guard.lift())
+            self._apply_decision(service, self_preservation.lift())
         elif record.fields.get("state") == CONFIRMED:
-            self._apply_decision(service, guard.confirm())
+            self._apply_decision(service, self_preservation.confirm())
 
     def _apply_decision(self, service: ServiceName, decision: Decision | None) -> None:
         """Applies a self-preservation decision for a service."""
-        if self._services[service].guard.engaged:
+        if self._services[service].self_preservation.engaged:
             self._dirty_records[service] = None
         if decision is None:
             return
-        verdict, leases = decision
+        kind, leases = decision
         self._dirty_records[service] = None
-        if verdict is DecisionKind.ENGAGED:
+        if kind is DecisionKind.ENGAGED:
             leases += self._hold_released(self._services[service])
         self._todo.update(dict.fromkeys(leases))
-        if verdict.ends:
+        if kind.ends:
             self._services[service].released = leases
             _LOG.warning(
                 "self-preservation ended for service %s (%s); released %d held instances",
                 service,
-                verdict.value,
+                kind.value,
                 len(leases),
             )
-            confirmed = verdict is DecisionKind.CONFIRMED
+            confirmed = kind is DecisionKind.CONFIRMED
             if confirmed:
                 self._confirmed.update(leases)
             self._liveness.release(leases, self._now(), removed=confirmed)
         else:
-            if verdict is DecisionKind.ENGAGED:
+            if kind is DecisionKind.ENGAGED:
                 _LOG.warning(
                     "self-preservation activated for service %s: holding %d of %d instances that "
                     "missed their heartbeats together",
@@ -371,28 +379,28 @@ class ExpiryManager:
             for lease in leases:
                 self._overdue.pop(lease, None)
 
-    def _hold_released(self, watched: _TrackedService) -> tuple[int, ...]:
+    def _hold_released(self, tracked: _TrackedService) -> tuple[int, ...]:
         """Holds the just-released instances again if self-preservation reactivates before their
         release was written.
 
         To observers it never ended: the record still exists and the instances are still marked
         stale.
         """
-        guard, again = watched.guard, []
-        for lease in watched.released:
-            entry = self._entry(lease) if lease not in guard else None
+        self_preservation, again = tracked.self_preservation, []
+        for lease in tracked.released:
+            entry = self._entry(lease) if lease not in self_preservation else None
             if entry is None or entry.instance is None or not entry.instance.stale:
                 continue
             if self._liveness.is_silent(lease) and lease not in self._confirmed:
                 again.append(lease)
-        guard.also_hold(again)
+        self_preservation.also_hold(again)
         return tuple(again)
 
     def _heartbeat_state(self, lease: int) -> HeartbeatState:
         """Returns an instance's heartbeat state."""
         if not self._liveness.is_silent(lease):
             return HeartbeatState.BEATING
-        if lease in self._services[self._names[lease].of].guard:
+        if lease in self._services[self._names[lease].of].self_preservation:
             return HeartbeatState.HELD
         return HeartbeatState.CONFIRMED if lease in self._confirmed else HeartbeatState.SILENT
 
@@ -432,7 +440,7 @@ class ExpiryManager:
         more = await self._propose(self._puts()) or more
         age_ms = self._node.wall_ms() - self._node.machine.clock_ms
         if self._catalog.instances and age_ms >= limits.CLOCK_STEP_S * 1000:
-            await self._node.submit_batch([], if_term=self._node.term)
+            await self._node.write_batch_async([], if_term=self._node.term)
         return more
 
     async def _propose(self, source: Iterator[tuple[int, BatchItem | None]]) -> bool:
@@ -467,7 +475,7 @@ class ExpiryManager:
             if outcome.failure is not BatchFailure.NONE:
                 self._requeue(lease, item)
             elif not lease and item.action == BatchAction.PUT_KEEP:
-                self._written[service_of_key(item.key, GUARDS_PREFIX)] = item.value
+                self._written[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = item.value
         return full
 
     def _requeue(self, lease: int, item: BatchItem) -> None:
@@ -476,7 +484,7 @@ class ExpiryManager:
         Removals need no requeuing, because they become due again.
         """
         if not lease:
-            self._dirty_records[service_of_key(item.key, GUARDS_PREFIX)] = None
+            self._dirty_records[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = None
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
 
@@ -486,8 +494,11 @@ class ExpiryManager:
             if not self._is_engaged(service):
                 del self._dirty_records[service]
                 self._written.pop(service, None)
-                if service in self._catalog.guards:
-                    yield 0, BatchItem(guard_key(service), ANY_REVISION, BatchAction.DELETE)
+                if service in self._catalog.self_preservation:
+                    yield (
+                        0,
+                        BatchItem(self_preservation_key(service), ANY_REVISION, BatchAction.DELETE),
+                    )
         # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
         down_first = self._confirmed if not self._node.machine.alarms else ()
         for lease in list(self._overdue):
@@ -510,8 +521,8 @@ class ExpiryManager:
                 yield lease, self._heartbeat_item(lease, now_ms)
 
     def _is_engaged(self, service: ServiceName) -> bool:
-        watched = self._services.get(service)
-        return watched is not None and watched.guard.engaged
+        tracked = self._services.get(service)
+        return tracked is not None and tracked.self_preservation.engaged
 
     def _has_stale_record(self, lease: int) -> bool:
         """Returns whether self-preservation has ended but its record, which must be deleted first,
@@ -520,7 +531,7 @@ class ExpiryManager:
         return (
             name is not None
             and name.of in self._dirty_records
-            and name.of in self._catalog.guards
+            and name.of in self._catalog.self_preservation
             and not self._is_engaged(name.of)
         )
 
@@ -547,7 +558,7 @@ class ExpiryManager:
             or self._heartbeat_state(lease) is HeartbeatState.HELD
         ):
             return None
-        self._node.expiring((lease,))
+        self._node.mark_expiring((lease,))
         reason = expired(entry.instance).line
         return BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
@@ -570,18 +581,18 @@ class ExpiryManager:
 
     def _record_item(self, service: ServiceName, now_ms: int) -> BatchItem | None:
         """Returns the write that updates a service's self-preservation record, if one is needed."""
-        watched = self._services[service]
-        guard = watched.guard
-        record = self._catalog.guards.get(service)
+        tracked = self._services[service]
+        self_preservation = tracked.self_preservation
+        record = self._catalog.self_preservation.get(service)
         before = record.fields if record is not None else {}
         if service in self._written and (record is None or before.get("state") == CONFIRMED):
             return None  # An operator ended it; the next tick handles that.
-        left_ms = int((guard.until - self._now()) * 1000)
+        left_ms = int((self_preservation.until - self._now()) * 1000)
         record_fields = {
             "since": before.get("since") or rfc3339(now_ms),
             "until": before.get("until") or rfc3339(now_ms + left_ms),
-            "silent": len(guard.held),
-            "of": watched.total,
+            "silent": len(self_preservation.held),
+            "of": tracked.total,
             "held_by": self._node.config.name,
             "state": _HOLDING,
         }
@@ -589,7 +600,7 @@ class ExpiryManager:
         if self._written.get(service) == value:
             return None
         expected = record.revision if record is not None else ABSENT
-        return BatchItem(guard_key(service), expected, BatchAction.PUT_KEEP, value)
+        return BatchItem(self_preservation_key(service), expected, BatchAction.PUT_KEEP, value)
 
 
 def _is_silent(entry: CatalogEntry) -> bool:

@@ -29,7 +29,7 @@ class ExplainContext(NamedTuple):
     has_leader: bool
     lease_left_s: int | None
     """Remaining lease time according to the leader, or None if unknown."""
-    guard: Mapping[str, Any] | None
+    self_preservation: Mapping[str, Any] | None
     """The service's self-preservation record, if it is active."""
     standby: StandbyRule = StandbyRule()
     """The rule for the healthy instances that match the selection."""
@@ -78,7 +78,7 @@ def explain(
         _override(instance),
         _reported(instance),
         _check(instance),
-        _guard(instance, context),
+        _self_preservation(instance, context),
         _selection(instance, selection),
     ]
     on_standby = selection.is_healthy(instance) and context.standby.excludes(instance)
@@ -160,15 +160,15 @@ def _summary(result: Mapping[str, Any]) -> str:
     return str(result.get("summary") or result.get("output", "")).partition("\n")[0][:200]
 
 
-def _guard(instance: Instance, context: ExplainContext) -> RuleResult:
-    if context.guard is None:
+def _self_preservation(instance: Instance, context: ExplainContext) -> RuleResult:
+    if (record := context.self_preservation) is None:
         return RuleResult("guard", True, "self-preservation is not active")
     held = "including this one" if instance.stale else "but not this one"
     text = (
-        f"self-preservation is holding {context.guard.get('silent')} of {context.guard.get('of')} "
+        f"self-preservation is holding {record.get('silent')} of {record.get('of')} "
         f"instances, {held}"
     )
-    return RuleResult("guard", True, f"{text}; until {context.guard.get('until')}")
+    return RuleResult("guard", True, f"{text}; until {record.get('until')}")
 
 
 def _standby(instance: Instance, rule: StandbyRule) -> RuleResult:

@@ -60,13 +60,21 @@ class Batch:
     """Events that are sent together, or a snapshot if `is_snapshot` is set. Shared and
     immutable."""
 
-    __slots__ = ("encoded", "entries", "events", "first", "guard", "is_snapshot", "revision")
+    __slots__ = (
+        "encoded",
+        "entries",
+        "events",
+        "first",
+        "is_snapshot",
+        "revision",
+        "self_preservation",
+    )
 
     def __init__(
         self,
         first: int,
         revision: int,
-        guard: SelfPreservationRecord | None,
+        self_preservation: SelfPreservationRecord | None,
         events: Sequence[FeedEvent] = (),
         entries: Sequence[CatalogEntry] | None = None,
     ) -> None:
@@ -74,7 +82,7 @@ class Batch:
         """The revision of the first event, or 0 for a snapshot."""
         self.revision = revision
         """A subscriber that applies this batch is up to date as of this revision."""
-        self.guard = guard
+        self.self_preservation = self_preservation
         self.events = events
         self.is_snapshot = entries is not None
         self.entries = entries or ()
@@ -86,7 +94,7 @@ class Progress(NamedTuple):
     """A notification that nothing has changed up to a revision."""
 
     revision: int
-    guard: SelfPreservationRecord | None
+    self_preservation: SelfPreservationRecord | None
 
 
 class Subscriber:
@@ -286,7 +294,9 @@ class Feed:
             else self._diff_events(deltas)
         )
         if events:
-            self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
+            self._publish(
+                Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
+            )
 
     def had_standby(self, deltas: Sequence[Delta]) -> bool:
         """Returns whether a single-service watch omitted standby instances before these changes."""
@@ -430,7 +440,7 @@ class Feed:
             for name, service in catalog.services.items():
                 if self.covers(name):
                     entries += service.entries.values()
-        return Batch(0, catalog.revision, self.guard(), (), entries)
+        return Batch(0, catalog.revision, self.self_preservation(), (), entries)
 
     async def filter_snapshot(self, snapshot: Batch) -> Batch:
         """Applies the selection to a snapshot. Subscribers that start at the same revision share
@@ -445,18 +455,20 @@ class Feed:
         filter_snapshot: list[CatalogEntry] = []
         for name in sorted(by_service):
             filter_snapshot += chosen_entries(by_service[name], self.selection)[0]
-        self._snapshot = Batch(0, snapshot.revision, snapshot.guard, (), filter_snapshot)
+        self._snapshot = Batch(
+            0, snapshot.revision, snapshot.self_preservation, (), filter_snapshot
+        )
         return self._snapshot
 
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""
-        return Progress(self._catalog.revision, self.guard())
+        return Progress(self._catalog.revision, self.self_preservation())
 
-    def guard(self) -> SelfPreservationRecord | None:
+    def self_preservation(self) -> SelfPreservationRecord | None:
         """Returns the self-preservation record of a single-service feed, if any."""
         if not isinstance(self.scope, ServiceName):
             return None
-        return self._catalog.guards.get(self.scope)
+        return self._catalog.self_preservation.get(self.scope)
 
 
 def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[FeedEvent]:

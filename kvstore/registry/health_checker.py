@@ -253,7 +253,7 @@ class HealthChecker:
         if self._lease:
             with contextlib.suppress(EtcdError, TimeoutError):
                 async with asyncio.timeout(limits.CHECKER_LEAVE_S):
-                    await self._node.submit_batch(
+                    await self._node.write_batch_async(
                         [BatchItem(key, ANY_REVISION, BatchAction.DELETE) for key in self._keys]
                     )
 

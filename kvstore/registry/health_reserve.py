@@ -19,7 +19,12 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdError, detach
 from kvstore.model.instances import Instance, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
-from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, ValidationError, split_key
+from kvstore.model.names import (
+    SELF_PRESERVATION_PREFIX,
+    SERVICES_PREFIX,
+    ValidationError,
+    split_key,
+)
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import not_written
@@ -59,12 +64,12 @@ async def submit_health(
     if_term: int = 0,
     principal: Principal | None = MEMBER,
 ) -> BatchResult:
-    """Like `Node.submit_batch`, but uses the reserve if the store is full.
+    """Like `Node.write_batch_async`, but uses the reserve if the store is full.
 
     The items must be all puts or all deletes, because a rejected batch is retried as a whole.
     """
     try:
-        response = await node.submit_batch(items, if_term=if_term, principal=principal)
+        response = await node.write_batch_async(items, if_term=if_term, principal=principal)
         if not lacked_space(response):
             return response
     except EtcdError as error:
@@ -87,7 +92,7 @@ async def use_reserve(
     principal: Principal | None = MEMBER,
 ) -> BatchResult:
     """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
-    if node.running.space.low_on_space:
+    if node.runtime.disk_monitor.low_on_space:
         raise DISK_SPACE_LOW
     percent = 100 if principal is MEMBER else _CLIENT_PERCENT
     with node.background_tasks.quota.reserving(batch_cost(items), percent):
@@ -95,7 +100,9 @@ async def use_reserve(
             raise NO_SPACE
         settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
         payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
-        return decode_batch_result(await node.submit(CommandKind.RESERVE_BATCH, payload, principal))
+        return decode_batch_result(
+            await node.write_async(CommandKind.RESERVE_BATCH, payload, principal)
+        )
 
 
 async def put_in_reserve(
@@ -138,7 +145,7 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
     new_lease = item.action == BatchAction.PUT_NEW_LEASE
     if not (new_lease or item.action == BatchAction.PUT_KEEP) or item.expected_mod <= 0:
         return False
-    if item.key.startswith(GUARDS_PREFIX):
+    if item.key.startswith(SELF_PRESERVATION_PREFIX):
         return not new_lease
     if not item.key.startswith(SERVICES_PREFIX):
         return False

@@ -37,7 +37,7 @@ class Heartbeats:
         self._catalog = catalog
         self._catching_up: dict[asyncio.Task[None], None] = {}
 
-    def beat(
+    def process(
         self,
         leases: Sequence[int],
         names: Sequence[InstanceName],

@@ -83,7 +83,7 @@ class History:
             return None if oldest is None else (oldest.revision, oldest.time_ms)
             yield
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)
 
     async def revision_at(self, time_ms: int) -> int:
         """Returns a revision with the state at `time_ms`, or 0 if that time predates the
@@ -96,7 +96,7 @@ class History:
             return _revision_at(view, time_ms)
             yield
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)
 
     async def since(
         self,
@@ -130,7 +130,7 @@ class History:
                     yield
             return found
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)
 
     async def at(
         self,
@@ -163,7 +163,7 @@ class History:
             instances = [_past_instance(key, value) for key, value in sorted(values.items())]
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)
 
 
 def _prefix(of: HistoryScope) -> bytes:

@@ -25,6 +25,6 @@ def caught_up_term(node: Node) -> int:
     including one of its own term. Otherwise returns 0."""
     if not node.is_leader or node.fenced:
         return 0
-    raft = node.running.core.raft
+    raft = node.runtime.core.raft
     commit = raft.commit_index
     return raft.term if raft.applied_index == commit and raft.term_at(commit) == raft.term else 0

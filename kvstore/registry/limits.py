@@ -19,10 +19,10 @@ TEMPLATES_MAX: Final = 1_024
 TEMPLATE_BYTES_MAX: Final = 2 * 1024
 """Maximum number of cached instance templates, and maximum size of a value that can use one."""
 
-GUARD_PERCENT: Final = 30
-GUARD_AT_LEAST: Final = 3
-GUARD_WINDOW_S: Final = 60.0
-GUARD_HOLD_MAX_S: Final = 600.0
+SELF_PRESERVATION_PERCENT: Final = 30
+SELF_PRESERVATION_AT_LEAST: Final = 3
+SELF_PRESERVATION_WINDOW_S: Final = 60.0
+SELF_PRESERVATION_HOLD_MAX_S: Final = 600.0
 """Self-preservation defaults: if more than this percentage, and at least this number, of a
 service's instances miss their heartbeats within the window, they are held for at most this long."""
 CONFIRMED_REMOVAL_DELAY_S: Final = 2.0

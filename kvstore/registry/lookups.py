@@ -27,8 +27,8 @@ class LookupResult(NamedTuple):
     entries: list[CatalogEntry]
     """The selected entries, in order. All are valid instances."""
     fell_back: bool
-    guard: SelfPreservationRecord | None
-    strays: dict[bytes, str]
+    self_preservation: SelfPreservationRecord | None
+    invalid_keys: dict[bytes, str]
     standby: StandbyRule
     """Which of the healthy entries receive no traffic."""
 
@@ -46,7 +46,7 @@ class Summary(NamedTuple):
     by_status: dict[str, int]
     tags: list[str]
     versions: list[str]
-    guard: SelfPreservationRecord | None
+    self_preservation: SelfPreservationRecord | None
 
 
 async def read_entries(entries: Iterable[CatalogEntry]) -> None:
@@ -70,41 +70,45 @@ def chosen_entries(
 async def read_service(catalog: Catalog, name: ServiceName, selection: Selection) -> LookupResult:
     """Returns a service's current instances."""
     await catalog.wait_ready()
-    revision, guard = catalog.revision, catalog.guards.get(name)
+    revision, self_preservation = catalog.revision, catalog.self_preservation.get(name)
     service_revision = catalog.service_revision(name)
     entries = catalog.entries(name)
     prefix = service_prefix(name)
-    strays = {key: reason for key, reason in catalog.strays.items() if key.startswith(prefix)}
+    invalid_keys = {
+        key: reason for key, reason in catalog.invalid_keys.items() if key.startswith(prefix)
+    }
     await read_entries(entries)
     chosen, fell_back = chosen_entries(entries, selection)
     for entry in entries:
         if entry.problem:
-            strays[prefix + entry.name.id.encode()] = entry.problem
+            invalid_keys[prefix + entry.name.id.encode()] = entry.problem
     standby = StandbyRule()
     if not selection.omits_standby:
         standby = selection.standby_rule(
             each.valid_instance for each in entries if not each.problem
         )
-    return LookupResult(revision, service_revision, chosen, fell_back, guard, strays, standby)
+    return LookupResult(
+        revision, service_revision, chosen, fell_back, self_preservation, invalid_keys, standby
+    )
 
 
 async def summarize(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
     """Returns summaries of the matching services, sorted by name."""
     await catalog.wait_ready()
     found = [
-        (service, list(service.entries.values()), catalog.guards.get(name))
+        (service, list(service.entries.values()), catalog.self_preservation.get(name))
         for name, service in sorted(catalog.services.items())
         if namespace in ("", name.namespace) and name.service.startswith(prefix)
     ]
     summaries = []
-    for service, entries, guard in found:
+    for service, entries, self_preservation in found:
         await read_entries(entries)
-        summaries.append(_summary(service, entries, guard))
+        summaries.append(_summary(service, entries, self_preservation))
     return summaries
 
 
 def _summary(
-    service: Service, entries: list[CatalogEntry], guard: SelfPreservationRecord | None
+    service: Service, entries: list[CatalogEntry], self_preservation: SelfPreservationRecord | None
 ) -> Summary:
     found = [entry.instance for entry in entries if entry.instance is not None]
     return Summary(
@@ -116,5 +120,5 @@ def _summary(
         dict(Counter(each.status for each in found)),
         sorted({tag for each in found for tag in each.tags}),
         sorted({each.version for each in found if each.version}),
-        guard,
+        self_preservation,
     )

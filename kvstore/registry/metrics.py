@@ -57,7 +57,7 @@ class CatalogCollector(Collector):
             (
                 "kvstore_services_in_self_preservation",
                 "Services for which self-preservation is active.",
-                len(catalog.guards),
+                len(catalog.self_preservation),
             ),
         ):
             yield GaugeMetricFamily(name, text, value=value)

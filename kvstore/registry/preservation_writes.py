@@ -6,23 +6,23 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.model.names import ServiceName, guard_key, settings_key
+from kvstore.model.names import ServiceName, self_preservation_key, settings_key
 from kvstore.registry.catalog import SelfPreservationRecord
 from kvstore.registry.expiry import CONFIRMED
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 
 
-def settings_write(service: ServiceName, guard: Mapping[str, Any]) -> BatchItem:
-    """Returns the write that replaces a service's settings, or deletes them if `guard` is empty."""
+def settings_write(service: ServiceName, values: Mapping[str, Any]) -> BatchItem:
+    """Returns the write that replaces a service's settings. Empty `values` delete them."""
     key = settings_key(service)
-    if not guard:
+    if not values:
         return BatchItem(key, ANY_REVISION, BatchAction.DELETE)
-    return BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, _json({"guard": dict(guard)}))
+    return BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, _json({"guard": dict(values)}))
 
 
 def end_write(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:
     """Returns the write that ends self-preservation (see `expiry`)."""
-    key = guard_key(service)
+    key = self_preservation_key(service)
     if not confirm:
         return BatchItem(key, record.revision, BatchAction.DELETE)
     value = _json({**record.fields, "state": CONFIRMED})

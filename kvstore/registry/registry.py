@@ -35,9 +35,9 @@ class Registry:
         # Hooks that the node calls (see `kvstore.store.node.member_hooks.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
-        self.leadership_changed = self._expiry.led
+        self.leadership_changed = self._expiry.leadership_changed
         self.renewed = self._expiry.renewed
-        self.held = self._expiry.held
+        self.holds_lease = self._expiry.holds_lease
         self.health_checker: HealthChecker | None = None
         if check_networks is not None:
             self.health_checker = HealthChecker(

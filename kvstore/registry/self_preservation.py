@@ -29,13 +29,13 @@ class SelfPreservationSettings:
     """Thresholds and duration of a service's self-preservation."""
 
     enabled: bool = True
-    percent: int = limits.GUARD_PERCENT
+    percent: int = limits.SELF_PRESERVATION_PERCENT
     """More than this percentage of the instances must miss their heartbeats."""
-    at_least: int = limits.GUARD_AT_LEAST
+    at_least: int = limits.SELF_PRESERVATION_AT_LEAST
     """At least this many instances must miss their heartbeats."""
-    window_s: float = limits.GUARD_WINDOW_S
+    window_s: float = limits.SELF_PRESERVATION_WINDOW_S
     """The time window within which they must do so."""
-    hold_s: float = limits.GUARD_HOLD_MAX_S
+    hold_s: float = limits.SELF_PRESERVATION_HOLD_MAX_S
     """Maximum time for which instances are held."""
 
     @classmethod
@@ -44,8 +44,8 @@ class SelfPreservationSettings:
         `ValidationError`."""
         if not isinstance(raw, Mapping):
             raise ValidationError("settings must be a JSON object")
-        guard = raw.get("guard", {})
-        if not isinstance(guard, Mapping):
+        values = raw.get("guard", {})
+        if not isinstance(values, Mapping):
             raise ValidationError("guard: expected an object")
         field_types = {
             "enabled": bool,
@@ -56,9 +56,9 @@ class SelfPreservationSettings:
         }
         fields: dict[str, Any] = {}
         for name, kind in field_types.items():
-            if name not in guard:
+            if name not in values:
                 continue
-            value = guard[name]
+            value = values[name]
             if kind is int and isinstance(value, float) and name.endswith("_s"):
                 pass
             elif not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
@@ -102,7 +102,7 @@ class DecisionKind(Enum):
 class Decision(NamedTuple):
     """A decision and the instances that it holds or releases."""
 
-    verdict: DecisionKind
+    kind: DecisionKind
     instances: tuple[int, ...]
 
 
@@ -188,12 +188,12 @@ class SelfPreservation:
         """Ends the hold because an operator confirmed that the held instances are gone."""
         return self._end(DecisionKind.CONFIRMED) if self.engaged else None
 
-    def _end(self, verdict: DecisionKind) -> Decision:
+    def _end(self, kind: DecisionKind) -> Decision:
         released = self.held
         self.engaged = False
         self._held.clear()
         self._recent.clear()
-        return Decision(verdict, released)
+        return Decision(kind, released)
 
     def _prune(self, now: float) -> None:
         oldest = now - self.settings.window_s

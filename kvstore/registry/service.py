@@ -29,9 +29,9 @@ from kvstore.model.names import (
     check_instance_id,
     check_label,
     check_service,
-    guard_key,
     instance_key,
     namespace_key,
+    self_preservation_key,
 )
 from kvstore.model.registration import after_register
 from kvstore.registry import limits
@@ -155,7 +155,7 @@ class RegistryService:
         with self.keeping_alive((), (name,), PRINCIPAL.get()):
             return await self.writes.run((key,), attempt)
 
-    async def _need_checkers(self, checks: Sequence[Check]) -> None:
+    async def _require_checkers(self, checks: Sequence[Check]) -> None:
         """Raises if no member would run these checks, in which case the instance would expire."""
         if not capable_members(self.catalog, checks):
             await self._writer.catch_up()
@@ -166,9 +166,9 @@ class RegistryService:
         self, requested: Instance, owner: Owner | None, caught_up: bool, only_at: int | None
     ) -> RegisterResult:
         """Makes one attempt."""
-        await self._need_namespace(requested.namespace)
+        await self._require_declared_namespace(requested.namespace)
         if requested.checks:
-            await self._need_checkers(requested.checks)
+            await self._require_checkers(requested.checks)
         await self.catalog.wait_in_sync()
         if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile
             requested = requested._replace(lease=self.node.new_lease_id())
@@ -262,15 +262,15 @@ class RegistryService:
         same_ttl = before.ttl_s + before.grace_s == requested.ttl_s + requested.grace_s
         same_address = before.address == requested.address and before.ports == requested.ports
         same = same_ttl and same_address and token_of(requested) in ("", token_of(before))
-        return entry.owned and same and (await self._beat(entry.name)) > 0
+        return entry.owned and same and (await self._renew(entry.name)) > 0
 
-    async def _beat(self, name: InstanceName) -> int:
+    async def _renew(self, name: InstanceName) -> int:
         permitted = self.node.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
             await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
-        (ttl,) = await self.heartbeat((), (name,), permitted)
+        (ttl,) = await self.heartbeat_async((), (name,), permitted)
         return ttl
 
     def keeping_alive(
@@ -279,16 +279,16 @@ class RegistryService:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
         return self._heartbeats.pending(leases, names, principal)
 
-    async def heartbeat(
+    async def heartbeat_async(
         self,
         leases: Sequence[int],
         names: Sequence[InstanceName] = (),
         permitted: bool = False,
     ) -> list[int]:
-        """Awaitable version of `beat`."""
-        return await awaited(lambda done: self.beat(leases, names, done, permitted))
+        """Like `heartbeat`, but returns the TTLs or raises the error."""
+        return await awaited(lambda done: self.heartbeat(leases, names, done, permitted))
 
-    def beat(
+    def heartbeat(
         self,
         leases: Sequence[int],
         names: Sequence[InstanceName],
@@ -300,7 +300,7 @@ class RegistryService:
         A TTL of 0 means that the instance has no lease from the registry and must register again.
         `permitted` is as in `Node.lease_keep_alive`.
         """
-        self._heartbeats.beat(leases, names, done, permitted)
+        self._heartbeats.process(leases, names, done, permitted)
 
     async def deregister(
         self,
@@ -353,14 +353,14 @@ class RegistryService:
     ) -> CatalogEntry:
         """Sets the status that the instance reports. This also counts as a heartbeat."""
         text = _reason(text)
-        return await self.amend(
+        return await self.update(
             name,
             lambda instance, now_ms: after_report(instance, status, text, now_ms),
             is_heartbeat=True,
             owner=owner,
         )
 
-    async def amend(
+    async def update(
         self,
         name: InstanceName,
         change: InstanceUpdate,
@@ -387,7 +387,7 @@ class RegistryService:
         # The client sends no further heartbeat while it waits for this response.
         with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
             if is_heartbeat and (await self._writer.instance(name)).owned:
-                await self._beat(name)
+                await self._renew(name)
             return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(
@@ -411,7 +411,7 @@ class RegistryService:
         """Stores a check result: {"name", "output", "checked_at"}. The worst result determines the
         status."""
         text = _reason(text)
-        return await self.amend(
+        return await self.update(
             name,
             lambda instance, now_ms: after_result(instance, status, output, text, now_ms),
             owner=owner,
@@ -476,13 +476,13 @@ class RegistryService:
             await self.require_known_namespace(namespace)
         return await summarize(self.catalog, namespace, prefix)
 
-    def strays(self, namespace: str = "") -> dict[bytes, str]:
+    def invalid_keys(self, namespace: str = "") -> dict[bytes, str]:
         """Returns the invalid keys and their errors, in one namespace or in all."""
         if not namespace:
-            return dict(self.catalog.strays)
+            return dict(self.catalog.invalid_keys)
         within = namespace.encode()  # /kvstore/<kind>/<namespace>/…
-        strays = self.catalog.strays.items()
-        return {key: reason for key, reason in strays if key.split(b"/", 4)[3:4] == [within]}
+        invalid_keys = self.catalog.invalid_keys.items()
+        return {key: reason for key, reason in invalid_keys if key.split(b"/", 4)[3:4] == [within]}
 
     async def explain(self, name: InstanceName, selection: Selection = HEALTHY) -> Explanation:
         """Explains why an instance does or does not receive traffic."""
@@ -490,7 +490,7 @@ class RegistryService:
         await self.catalog.wait_ready()
         entry = self.catalog.entry(name)
         recent = await self.history.since(name, limit=limits.EXPLAIN_EVENTS, newest_first=True)
-        record = self.catalog.guards.get(name.of)
+        record = self.catalog.self_preservation.get(name.of)
         left_s = await self._lease_left_s(entry) if entry is not None else None
         standby = (
             await read_service(self.catalog, name.of, replace(selection, include_standby=True))
@@ -512,13 +512,13 @@ class RegistryService:
 
     # ---- self-preservation, settings and namespaces --------------------------------------
 
-    async def end_guard(self, service: ServiceName, *, confirm: bool) -> int:
+    async def end_self_preservation(self, service: ServiceName, *, confirm: bool) -> int:
         """Ends self-preservation. Returns the number of held instances, or 0 if it was inactive."""
         check_service(*service)
 
         async def attempt() -> int:
             await self._writer.catch_up()
-            record = self.catalog.guards.get(service)
+            record = self.catalog.self_preservation.get(service)
             if record is None:
                 return 0
             if not await self._writer.submit_one(end_write(service, record, confirm=confirm)):
@@ -526,16 +526,16 @@ class RegistryService:
             held = record.fields.get("silent", 0)
             return held if type(held) is int else 0
 
-        return await self.writes.run((guard_key(service),), attempt)
+        return await self.writes.run((self_preservation_key(service),), attempt)
 
     async def set_settings(
-        self, service: ServiceName, guard: Mapping[str, Any]
+        self, service: ServiceName, values: Mapping[str, Any]
     ) -> SelfPreservationSettings:
         """Replaces a service's settings. Empty settings restore the defaults."""
         check_service(*service)
-        settings = SelfPreservationSettings.of_json({"guard": guard})
-        await self._need_namespace(service.namespace)
-        await self._writer.submit((settings_write(service, guard),))
+        settings = SelfPreservationSettings.of_json({"guard": values})
+        await self._require_declared_namespace(service.namespace)
+        await self._writer.submit((settings_write(service, values),))
         return settings
 
     async def create_namespace(self, namespace: str) -> bool:
@@ -575,7 +575,7 @@ class RegistryService:
         if not self.catalog.knows_namespace(namespace):
             raise no_namespace(namespace)
 
-    async def _need_namespace(self, namespace: str) -> None:
+    async def _require_declared_namespace(self, namespace: str) -> None:
         """Raises NOT_FOUND for a namespace that is not declared."""
         if self.catalog.has_namespace(namespace):
             return

@@ -196,7 +196,7 @@ class AckTracker:
             if member == self._node.member_id:
                 return _parse_member_acks(await self._wait_locally(request))
             return _parse_member_acks(
-                await self._node.calls.call(member, _METHOD, request, timeout_s)
+                await self._node.peer_rpc.call(member, _METHOD, request, timeout_s)
             )
         except EtcdError:
             return None

@@ -123,7 +123,7 @@ class WatchManager:
         events = feed.replay(list(missed))
         if events:
             newest = missed[-1].revision
-            subscriber.resumed = Batch(events[0].revision, newest, feed.guard(), events)
+            subscriber.resumed = Batch(events[0].revision, newest, feed.self_preservation(), events)
             subscriber.expect_ack(subscriber.resumed)
         else:
             subscriber.progress_due = True

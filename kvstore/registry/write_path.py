@@ -160,7 +160,7 @@ class WritePath:
     def _request_priority(self, keys: Sequence[bytes], seconds: float) -> None:
         node, request = self._node, [keys[: limits.WRITE_BATCH_ITEMS], seconds]
         calls = asyncio.gather(
-            *(node.calls.call(each, _PRIORITY, request) for each in node.connected_members),
+            *(node.peer_rpc.call(each, _PRIORITY, request) for each in node.connected_members),
             return_exceptions=True,
         )
         self._priority_calls.add(calls)

@@ -94,7 +94,7 @@ def make_authority(title: str, organization: str = "") -> KeyPair:
 def make_certificate(
     authority: KeyPair,
     common_name: str,
-    use: KeyPurpose,
+    purpose: KeyPurpose,
     hosts: Sequence[str] = (),
     key: PrivateKey | None = None,
 ) -> KeyPair:
@@ -103,7 +103,9 @@ def make_certificate(
     now = datetime.now(UTC)
     names = [general_name(each) for each in hosts]
     lifetime = timedelta(days=CERTIFICATE_DAYS)
-    certificate = _sign(authority, _name(common_name), key.public_key(), use, names, now, lifetime)
+    certificate = _sign(
+        authority, _name(common_name), key.public_key(), purpose, names, now, lifetime
+    )
     return KeyPair(certificate, key)
 
 
@@ -122,7 +124,7 @@ def _sign(
     authority: KeyPair,
     subject: x509.Name,
     key: PublicKey,
-    use: KeyPurpose,
+    purpose: KeyPurpose,
     names: Sequence[x509.GeneralName],
     now: datetime,
     lifetime: timedelta,
@@ -134,7 +136,7 @@ def _sign(
         _builder(subject, issuer.subject, key, now, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(use.value), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(purpose.value), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(_key_id(authority), critical=False)
     )

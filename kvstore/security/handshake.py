@@ -32,8 +32,8 @@ class HandshakePool:
 class HandshakeProtocol(asyncio.Protocol):
     """A new connection. Buffers received data until the handshake completes or fails."""
 
-    def __init__(self, workers: HandshakePool) -> None:
-        self._workers = workers
+    def __init__(self, handshake_pool: HandshakePool) -> None:
+        self._handshake_pool = handshake_pool
         self._raw: asyncio.Transport | None = None
         self.peername: Any = None
         """The remote address, saved because a closed transport may no longer report it."""
@@ -116,7 +116,7 @@ class HandshakeProtocol(asyncio.Protocol):
             # Access the BIOs only between steps, because OpenSSL uses them in the worker thread.
             incoming.write(self.take())
             try:
-                await loop.run_in_executor(self._workers.pool, tls.do_handshake)
+                await loop.run_in_executor(self._handshake_pool.pool, tls.do_handshake)
             except ssl.SSLWantReadError:
                 self._send(outgoing)
                 if not self._data:

@@ -68,7 +68,7 @@ class _CertificateSpec:
     stem: str
     authority: str
     common_name: str
-    use: KeyPurpose
+    purpose: KeyPurpose
     hosts: tuple[str, ...] = ()
 
 
@@ -182,7 +182,7 @@ class PkiDirectory:
         if renew or not (path.exists() or key.exists()):
             existed = path.exists()
             key_pair = make_certificate(
-                self._signer(spec.authority), spec.common_name, spec.use, spec.hosts
+                self._signer(spec.authority), spec.common_name, spec.purpose, spec.hosts
             )
             self._write(spec.stem, key_pair)
             return CertificateAction(path, "renewed" if existed else "made", key_pair.certificate)
@@ -200,10 +200,12 @@ class PkiDirectory:
         hosts = (*existing_hosts, *missing)
         if revoked:
             # The old key may be compromised, so do not reuse it.
-            key_pair = make_certificate(signer, spec.common_name, spec.use, hosts)
+            key_pair = make_certificate(signer, spec.common_name, spec.purpose, hosts)
             self._write(spec.stem, key_pair)
         else:
-            key_pair = make_certificate(signer, spec.common_name, spec.use, hosts, key=existing.key)
+            key_pair = make_certificate(
+                signer, spec.common_name, spec.purpose, hosts, key=existing.key
+            )
             write_atomic(path, _pem(key_pair.certificate), _PUBLIC)
         return CertificateAction(path, "renewed", key_pair.certificate)
 

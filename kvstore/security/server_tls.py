@@ -25,8 +25,8 @@ _UNIX_SERVER_NAME = "localhost"
 class TlsDialer:
     """Dials peers over TLS with the current certificate and CA bundle."""
 
-    def __init__(self, workers: HandshakePool, credentials: Credentials) -> None:
-        self._workers = workers
+    def __init__(self, handshake_pool: HandshakePool, credentials: Credentials) -> None:
+        self._handshake_pool = handshake_pool
         self._credentials = credentials
 
     async def connect(
@@ -41,7 +41,7 @@ class TlsDialer:
         except BadFileError as error:
             raise ConnectionError(str(error)) from None
         loop = asyncio.get_running_loop()
-        handshake = HandshakeProtocol(self._workers)
+        handshake = HandshakeProtocol(self._handshake_pool)
         if path:
             await loop.create_unix_connection(lambda: handshake, path)
         else:
@@ -108,7 +108,7 @@ class Security(Collector):
 
     def dialer(self) -> TlsDialer:
         """Creates the dialer for connections to peers."""
-        return TlsDialer(self._shared.workers, self._sides["peer"])
+        return TlsDialer(self._shared.handshake_pool, self._sides["peer"])
 
     async def _check_daily(self) -> None:
         while True:

@@ -65,7 +65,7 @@ class TlsAcceptorShared:
     """State shared by a server's TLS acceptors: threads, rate-limited logging, handshake limit."""
 
     def __init__(self, log_interval_s: float = LOG_INTERVAL_S) -> None:
-        self.workers = HandshakePool()
+        self.handshake_pool = HandshakePool()
         self.log_interval_s = log_interval_s
         """The minimum interval between log lines about rejected connections."""
         self.rejected: dict[str, int] = {}
@@ -117,7 +117,7 @@ class TlsAcceptorShared:
         """Cancels all handshakes in progress."""
         for task in list(self._handshakes):
             task.cancel()
-        self.workers.close()
+        self.handshake_pool.close()
 
 
 class TlsAcceptor:
@@ -240,7 +240,7 @@ class _IncomingConnection(HandshakeProtocol):
         factory: ProtocolFactory,
         also_plain: bool,
     ) -> None:
-        super().__init__(shared.workers)
+        super().__init__(shared.handshake_pool)
         self._acceptor = acceptor
         self._shared = shared
         self._factory = factory

@@ -267,7 +267,7 @@ async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path)
             await tab.until(f"{value} == 'green'")
             assert (await get(node, b"config/b?#%/c")).kvs[0].value == b"green"
             changed = PutRequest(key=b"config/b?#%/c", value=b"blue").SerializeToString()
-            await node.submit(CommandKind.PUT, changed, MEMBER)
+            await node.write_async(CommandKind.PUT, changed, MEMBER)
             await tab.until(f"{value} == 'blue'")
             await tab.click(".revisions li:last-child a")
             await tab.until(f"{value}.includes('big')")

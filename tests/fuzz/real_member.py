@@ -75,10 +75,10 @@ class _MonitoredMember:
             request = rpc_pb2.AlarmRequest(memberID=member_id)
             request.action = rpc_pb2.AlarmRequest.DEACTIVATE
             request.alarm = alarm  # type: ignore[assignment]
-            await self._node.submit(CommandKind.ALARM, request.SerializeToString())
+            await self._node.write_async(CommandKind.ALARM, request.SerializeToString())
         assert not self._node.alarms()
         put = rpc_pb2.PutRequest(key=b"alive").SerializeToString()
-        await self._node.submit(CommandKind.PUT, put)
+        await self._node.write_async(CommandKind.PUT, put)
 
 
 @contextmanager

@@ -42,14 +42,14 @@ from raft.types import (
     Entry,
     EntryKind,
     Fetch,
-    Filed,
     HardState,
     Role,
     SnapshotMeta,
+    UnloadedLog,
 )
 from tests.support.raft_trace import conf_text, entry_text, message_text, node_text, ready_lines
 
-__all__ = ("RaftScript", "filed_of")
+__all__ = ("RaftScript", "unloaded_log_of")
 
 _ROUNDS_MAX = 200
 _VOTES = (messages.RequestPreVote, messages.PreVoteReply, messages.RequestVote, messages.VoteReply)
@@ -135,14 +135,14 @@ def _entries(text: str, after: int) -> list[Entry]:
     return entries
 
 
-def filed_of(base: tuple[int, int], entries: Sequence[Entry]) -> Filed:
+def unloaded_log_of(base: tuple[int, int], entries: Sequence[Entry]) -> UnloadedLog:
     """Returns the on-disk log summary for a node that starts with no entries in memory."""
     terms, term = [], base[1]
     for entry in entries:
         if entry.term != term:
             term = entry.term
             terms.append((entry.index, term))
-    return Filed(base, terms, [e.index for e in entries if e.kind == EntryKind.CONF_CHANGE])
+    return UnloadedLog(base, terms, [e.index for e in entries if e.kind == EntryKind.CONF_CHANGE])
 
 
 class RaftScript:
@@ -203,11 +203,13 @@ class RaftScript:
         entries: list[Entry] | None = None,
         applied: int = 0,
         *,
-        filed: bool = False,
+        unloaded: bool = False,
     ) -> None:
         entries = entries or []
-        in_memory, filed_part = (entries, None) if not filed else ([], filed_of(base, entries))
-        before = (entries[-1].index, entries[-1].term) if filed and entries else base
+        in_memory, on_disk = (
+            (entries, None) if not unloaded else ([], unloaded_log_of(base, entries))
+        )
+        before = (entries[-1].index, entries[-1].term) if unloaded and entries else base
         node = RaftNode(
             config,
             hard_state=hard_state,
@@ -215,7 +217,7 @@ class RaftScript:
             snapshot=before,
             entries=in_memory,
             applied=applied,
-            filed=filed_part,
+            unloaded=on_disk,
         )
         first = conf, applied
         self.members[node_id] = Member(
@@ -228,7 +230,7 @@ class RaftScript:
         if how == "power":
             m.hard_state, (m.conf, m.applied) = m.synced, m.first
         remembered = (m.hard_state, m.conf, m.base, m.entries, m.applied)
-        self._add(node_id, m.config, *remembered, filed=how == "filed")
+        self._add(node_id, m.config, *remembered, unloaded=how == "filed")
         yield node_text(self.members[node_id].node)
 
     def _member(self, number: str) -> Member:
@@ -249,11 +251,11 @@ class RaftScript:
         yield from ()
 
     def _do_abstain(self, number: str, how: str = "on") -> Iterator[str]:
-        self._node(number).abstain(how == "on")
+        self._node(number).suppress_campaigns(how == "on")
         yield from ()
 
     def _do_abandon(self, number: str) -> Iterator[str]:
-        self._node(number).give_up_leader()
+        self._node(number).report_leader_lost()
         yield from ()
 
     def _do_propose(self, number: str, *datas: str) -> Iterator[str]:
@@ -380,12 +382,12 @@ class RaftScript:
         yield from ()
 
     def _do_feed(self, number: str, limit: str) -> Iterator[str]:
-        self._node(number).feed_learners(int(limit))
+        self._node(number).replicate_to_learners(int(limit))
         yield from ()
 
     def _do_follow(self, number: str, other: str) -> Iterator[str]:
         requester, source = self._node(number), self._node(other)
-        found = source.committed_behind(int(number), requester.commit_index, requester.term)
+        found = source.committed_after(int(number), requester.commit_index, requester.term)
         if found is None:
             yield f"n{other} gives nothing"
         else:
@@ -401,8 +403,8 @@ class RaftScript:
                 yield from self._do_apply(number)
             if m.to_fetch:
                 yield from self._do_fetch(number)
-            if m.node.learners_wait:
-                m.node.feed_learners(len(m.node.conf.learners))
+            if m.node.has_lagging_learners:
+                m.node.replicate_to_learners(len(m.node.conf.learners))
             if not m.node.has_ready():
                 return
             lines = list(self._do_ready(number))

@@ -125,7 +125,7 @@ def campaigns_during_an_installation() -> Patches:
     "failed_transfer_is_retried_with_the_next_target",
 )
 def ignores_a_stalled_disk() -> Patches:
-    return [patch.object(State, "disk_hangs", False)]
+    return [patch.object(State, "disk_stalled", False)]
 
 
 @mutant("read_confirmation_of_an_earlier_round_does_not_count")
@@ -326,7 +326,7 @@ def heartbeats_carry_the_whole_commit_index() -> Patches:
     def broadcast(state: State) -> None:
         for peer in state.progress:
             if peer != state.id:
-                state.now.append(Heartbeat(state.id, peer, state.term, state.log.commit, 0))
+                state.messages.append(Heartbeat(state.id, peer, state.term, state.log.commit, 0))
 
     return [patch.object(timers, "broadcast_heartbeat", broadcast)]
 
@@ -366,16 +366,16 @@ def skips_read_check_after_a_removal() -> Patches:
 
 @mutant("transfer_is_aborted_after_an_election_timeout")
 def never_aborts_a_transfer() -> Patches:
-    return [patch.object(timers, "give_up_late_transfer", lambda state: None)]
+    return [patch.object(timers, "abort_late_transfer", lambda state: None)]
 
 
 @mutant("transfer_waits_until_the_target_has_caught_up")
 def hands_over_too_early() -> Patches:
     def hand_over(state: State, peer: int) -> None:
         if peer == state.transferee:
-            state.now.append(messages.TimeoutNow(state.id, peer, state.term))
+            state.messages.append(messages.TimeoutNow(state.id, peer, state.term))
 
-    return [patch.object(transfer, "hand_over_if_level", hand_over)]
+    return [patch.object(transfer, "send_timeout_now_if_caught_up", hand_over)]
 
 
 @mutant("leader_without_a_quorum_steps_down", "learner_does_not_count_for_the_quorum_check")

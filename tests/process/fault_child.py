@@ -121,7 +121,7 @@ class Traffic:
             "ask", name, {key: value and value.partition(" ")[0] for key, value in effects.items()}
         )
         try:
-            result = await self._node.submit(work[0], work[1].SerializeToString())
+            result = await self._node.write_async(work[0], work[1].SerializeToString())
         except EtcdError as error:
             emit("failed", name, error.message)
         else:
@@ -139,9 +139,9 @@ async def compact(node: Node, revision: int) -> None:
     if revision <= node.compact_revision:
         return
     request = rpc_pb2.CompactionRequest(revision=revision)
-    await node.submit(CommandKind.COMPACT, request.SerializeToString())
+    await node.write_async(CommandKind.COMPACT, request.SerializeToString())
     swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    node.when_swept(lambda: swept.set_result(None))
+    node.call_after_sweep(lambda: swept.set_result(None))
     await swept
 
 
@@ -168,7 +168,7 @@ async def run_workload(node: Node, seed: int) -> None:
     traffic = Traffic(node, seed)
     for _ in range(3):
         await traffic.burst(30)
-        await attempt(node.running.snapshots.make())
+        await attempt(node.runtime.snapshots.make())
         await traffic.burst(12)
         await attempt(compact(node, node.revision - 10))
         await attempt(node.defragment())
@@ -211,7 +211,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     urls = urls_of(directory)
     first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
-    raft = first.running.core.raft
+    raft = first.runtime.core.raft
     # A single member elects itself and applies its whole log, unless the log adds a second member.
     await until(
         lambda: (
@@ -239,7 +239,7 @@ async def report(node: Node, word: str, seed: int) -> None:
     }
     revision = node.revision
     put = rpc_pb2.PutRequest(key=b"last", value=b"%d" % seed)
-    await node.submit(CommandKind.PUT, put.SerializeToString())
+    await node.write_async(CommandKind.PUT, put.SerializeToString())
     emit(word, {"pairs": pairs, "revision": revision, "hashes": await hashes(node)})
 
 

@@ -34,7 +34,7 @@ from raft.types import (
     Role,
     SnapshotMeta,
 )
-from tests.golden.runner_raft import filed_of
+from tests.golden.runner_raft import unloaded_log_of
 
 __all__ = ("Cluster", "Faults")
 
@@ -191,15 +191,15 @@ class Cluster:
             random=Random(self.random.random()).randrange,
         )
         in_files = self.random.randint(0, len(disk.entries))
-        filed = disk.entries[:in_files]
+        unloaded = disk.entries[:in_files]
         return RaftNode(
             config,
             hard_state=disk.hard_state,
             conf=disk.conf,
-            snapshot=(filed[-1].index, filed[-1].term) if filed else disk.base,
+            snapshot=(unloaded[-1].index, unloaded[-1].term) if unloaded else disk.base,
             entries=disk.entries[in_files:],
             applied=disk.applied,
-            filed=filed_of(disk.base, filed),
+            unloaded=unloaded_log_of(disk.base, unloaded),
         )
 
     def crash(self, node_id: int) -> None:
@@ -252,8 +252,8 @@ class Cluster:
             self._fetch(server, server.to_fetch.pop(0))
         if server.to_apply and roll() < 0.7:
             self._apply(node_id, server)
-        if server.node.learners_wait and roll() < 0.5:
-            server.node.feed_learners(self.random.randint(1, 3))
+        if server.node.has_lagging_learners and roll() < 0.5:
+            server.node.replicate_to_learners(self.random.randint(1, 3))
             self.counts["fed"] += 1
         if server.node.has_ready():
             self._take(node_id, server, server.node.ready())
@@ -430,7 +430,7 @@ class Cluster:
         if node.node_id not in node.conf.learners:
             return
         other = self.servers[self.random.choice(sorted(self.servers))].node
-        found = other.committed_behind(node.node_id, node.commit_index, node.term)
+        found = other.committed_after(node.node_id, node.commit_index, node.term)
         if found is not None:
             self.relayed.append((self.now + self.random.choice((0, 3, 30, 100)), found))
 

@@ -20,7 +20,7 @@ class LogMachine(RuleBasedStateMachine):
         self.disk: list[Entry] = []
         self.in_flight: list[Entry] | None = None
         self.commit = 0
-        self.handed = 0
+        self.applying = 0
         self.term = 1
         self.base = 0
         self.pending_restore = 0
@@ -81,14 +81,14 @@ class LogMachine(RuleBasedStateMachine):
     @rule(count=st.integers(1, 4))
     def apply(self, count: int) -> None:
         taken = self.log.take_committed(count)
-        assert taken == self.model[self.handed : self.handed + len(taken)]
-        self.handed += len(taken)
-        assert len(taken) == count or self.handed == min(self.commit, self.log.stable)
-        self.log.applied_to(self.handed)
+        assert taken == self.model[self.applying : self.applying + len(taken)]
+        self.applying += len(taken)
+        assert len(taken) == count or self.applying == min(self.commit, self.log.stable)
+        self.log.applied_to(self.applying)
 
     @rule(data=st.data())
     def compact(self, data: st.DataObject) -> None:
-        self.base = max(self.base, data.draw(st.integers(0, self.handed)))
+        self.base = max(self.base, data.draw(st.integers(0, self.applying)))
         self.log.compact(self.base)
 
     @rule(data=st.data(), max_bytes=st.integers(1, 120))
@@ -113,10 +113,10 @@ class LogMachine(RuleBasedStateMachine):
     @invariant()
     def equals_the_model(self) -> None:
         log = self.log
-        assert (log.last_index, log.commit, log.handed) == (
+        assert (log.last_index, log.commit, log.applying) == (
             len(self.model),
             self.commit,
-            self.handed,
+            self.applying,
         )
         assert log.base_index == self.base
         for entry in self.model[self.base :]:
@@ -127,8 +127,8 @@ class LogMachine(RuleBasedStateMachine):
     def stable_means_on_disk(self) -> None:
         stable = self.log.stable
         assert self.disk[:stable] == self.model[:stable]
-        assert self.log.base_index <= self.log.applied <= self.log.handed
-        assert self.log.handed <= min(self.log.commit, stable)
+        assert self.log.base_index <= self.log.applied <= self.log.applying
+        assert self.log.applying <= min(self.log.commit, stable)
 
 
 LogMachine.TestCase.settings = examples(25, stateful_step_count=40)

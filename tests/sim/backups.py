@@ -82,7 +82,7 @@ def _save_repeatedly(clients: Clients) -> Script:
 
 
 def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> None:
-    world, running = clients.cluster.world, process.running
+    world, running = clients.cluster.world, process.runtime
     assert running is not None, "a serving member must be running"
     files: Any = running.opened.files
     files.stream_backup = lambda _time_marks: _ImageStream(files)

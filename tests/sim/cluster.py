@@ -91,7 +91,7 @@ class Cluster:
         return [
             process
             for process in self.processes.values()
-            if process.alive and process.running is not None and not world.is_outdated(process)
+            if process.alive and process.runtime is not None and not world.is_outdated(process)
         ]
 
     def leader(self) -> Process | None:

@@ -41,7 +41,7 @@ class Corruptor:
         hosts = {m.id: self.cluster.of_member(m.id) for m in self.cluster.members().values()}
         own = hosts.get(victim.member_id)
         voters = [m.id for m in self.cluster.members().values() if not m.is_learner]
-        if own is not victim or victim.running is None or not victim.alive:
+        if own is not victim or victim.runtime is None or not victim.alive:
             return False
         last = victim.core.raft.last_index
         clean = 0
@@ -49,7 +49,7 @@ class Corruptor:
             process = hosts[member_id]
             if process is None or process is victim or process.name in self.corrupted:
                 continue
-            if not process.alive or process.running is None or process.needs_replacement:
+            if not process.alive or process.runtime is None or process.needs_replacement:
                 continue
             clean += process.core.raft.stable_index >= last
         pending = victim.core.raft.conf.voters
@@ -58,7 +58,7 @@ class Corruptor:
     def may_lose(self, victim: Process) -> bool:
         """Returns whether a majority, however far behind, keeps its disks if this one is lost."""
         cluster = self.cluster
-        if victim.running is None or victim.needs_replacement or victim.name in self.corrupted:
+        if victim.runtime is None or victim.needs_replacement or victim.name in self.corrupted:
             return False
         changing = {p.core.raft.conf.voters for p in cluster.live()}
         voters = [m.id for m in cluster.members().values() if not m.is_learner]

@@ -78,7 +78,7 @@ class Disasters:
             self._world.after(100 * MS, self._save)
 
     async def _copy(self, process: Process) -> None:
-        running = process.running
+        running = process.runtime
         assert running is not None, "a serving member must be running"
         try:
             await running.snapshots.make()

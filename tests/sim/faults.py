@@ -473,7 +473,7 @@ class Faults:
 
         def campaign() -> None:
             victim.core.raft.campaign()
-            running = victim.running
+            running = victim.runtime
             assert running is not None
             running.loop.wake()
 
@@ -491,7 +491,7 @@ class Faults:
         victim = self.victim(rng)
         if victim is None or not victim.serving:
             return False
-        running = victim.running
+        running = victim.runtime
         assert running is not None
 
         async def make() -> None:

@@ -87,9 +87,9 @@ class Hardware:
         """Starts a defragmentation that takes seconds, as it does on a large store."""
         leader = self._faults.cluster.leader()
         victim = leader if rng.chance(2, 3) else self._faults.victim(rng)
-        if victim is None or victim.running is None or not victim.serving:
+        if victim is None or victim.runtime is None or not victim.serving:
             return False
-        copies = victim.running.copies
+        copies = victim.runtime.copies
         assert isinstance(copies, SimWorker)
         copies.stalled_until_ns = self._world.now_ns + rng.between(500, 6_000) * MS
         self._faults.undo_after(copies.stalled_until_ns - self._world.now_ns, lambda: None)

@@ -165,7 +165,7 @@ class LivenessPhase:
         voters = [member.id for member in members.values() if not member.is_learner]
         healthy, configurations = self._healthy(), [voters]
         for process in healthy:
-            if process.running is not None:
+            if process.runtime is not None:
                 after = [e for e in unapplied_entries(process) if e.index > index]
                 configurations += _voters_after_changes(voters, after)
         return self._has_all(healthy, configurations)
@@ -174,7 +174,7 @@ class LivenessPhase:
         """Returns the voters of every active or pending configuration on any member."""
         configurations: list[list[int]] = []
         for process in self._usable():
-            if not process.alive or process.running is None:
+            if not process.alive or process.runtime is None:
                 continue
             voters = list(process.core.raft.conf.voters)
             configurations += [voters, *_voters_after_changes(voters, unapplied_entries(process))]
@@ -182,7 +182,7 @@ class LivenessPhase:
 
     def _core_can_be_chosen(self) -> bool:
         usable = self._usable()
-        if any(not process.alive or process.running is None for process in usable):
+        if any(not process.alive or process.runtime is None for process in usable):
             return False
         return self._is_quorum(usable)
 
@@ -337,7 +337,7 @@ class LivenessPhase:
     def _state(self) -> str:
         parts = []
         for process in self.core:
-            if not process.alive or process.running is None:
+            if not process.alive or process.runtime is None:
                 parts.append(f"{process.name} down {process.ended_with}")
                 continue
             core = process.core

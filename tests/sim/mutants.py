@@ -186,7 +186,7 @@ def _takes_older_snapshots() -> Patches:
     def handle(state: State, message: InstallSnapshot) -> None:
         state.follow(message.sender)
         meta = message.meta
-        if state.pending_snapshot is not None or state.log.applied < state.log.handed:
+        if state.pending_snapshot is not None or state.log.applied < state.log.applying:
             state.held_snapshot = message
             return
         state.log.restore(meta.index, meta.term)
@@ -361,7 +361,7 @@ def _watches_go_on() -> Patches:
 @_mutant("M30", "a hung disk is not detected", "edges")
 def _hung_disks_go_unnoticed() -> Patches:
     return [
-        patch.object(State, "disk_hangs", property(lambda self: False)),
+        patch.object(State, "disk_stalled", property(lambda self: False)),
         patch.object(DiskMonitor, "_is_stalled", lambda self: False),
     ]
 

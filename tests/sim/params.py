@@ -21,17 +21,17 @@ from tests.sim.world import MS, TICK, US
 
 __all__ = (
     "DISASTERS",
+    "EDGE_KINDS",
     "ENOUGH_FREE_BYTES",
     "FAULT_KINDS",
-    "EDGE_KINDS",
     "MIN_FREE_BYTES",
     "PROFILES",
     "SHORT_DISKS",
     "STALL_KINDS",
     "Params",
     "draw",
-    "overridden",
     "enable_low_disk_space",
+    "overridden",
 )
 
 PROFILES: Final = {
@@ -563,7 +563,7 @@ def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:
     settings = SelfPreservationSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
     return [
         ("kvstore.registry.catalog._DEFAULTS", settings),
-        ("kvstore.registry.limits.GUARD_HOLD_MAX_S", float(params.guard_hold_s)),
+        ("kvstore.registry.limits.SELF_PRESERVATION_HOLD_MAX_S", float(params.guard_hold_s)),
     ]
 
 

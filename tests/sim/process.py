@@ -123,14 +123,14 @@ class Process:
     # ---- accessors for observers
 
     @property
-    def running(self) -> MemberRuntime | None:
+    def runtime(self) -> MemberRuntime | None:
         """The components of the started node, or None if it is not running."""
-        return getattr(self.node, "running", None)
+        return getattr(self.node, "runtime", None)
 
     def _parts(self) -> MemberRuntime:
-        running = self.running
-        assert running is not None, f"{self.name} is not running"
-        return running
+        runtime = self.runtime
+        assert runtime is not None, f"{self.name} is not running"
+        return runtime
 
     @property
     def core(self) -> MemberCore:
@@ -240,14 +240,14 @@ class Process:
 
     def wire_up(self) -> None:
         """Attaches the observers after recovery and before the first loop iteration."""
-        running = self._parts()
+        runtime = self._parts()
         self._recovered = None
-        self.member_id = running.member_id
+        self.member_id = runtime.member_id
         self.initialized = True
         if self.emptied:
             self.emptied = False
             self.world.fire("empty disk taken back")
-        core, world = running.core, self.world
+        core, world = runtime.core, self.world
         applier = core.applier
         finish, installed = applier._finish, core.installed
 
@@ -268,10 +268,10 @@ class Process:
             world.notify("installed", self, meta.index, meta.term)
             return batch
 
-        self._note_space(running.space)
+        self._note_space(runtime.disk_monitor)
         applier._finish = finished  # type: ignore[method-assign]
         core.installed = replaced  # type: ignore[method-assign]
-        start = running.opened.start
+        start = runtime.opened.start
         world.log(
             f"{self.name} recovered member {self.member_id:x} last {start.base[0]} "
             f"term {start.hard_state.term} "
@@ -542,10 +542,10 @@ class Process:
             return
         if did:
             self._busy_until_ns = world.now_ns + self.iteration_ns + self.drag_ns
-            running = self.running
-            if running is not None:
+            runtime = self.runtime
+            if runtime is not None:
                 world.notify("stepped", self)
-                current = fingerprint(running.core)
+                current = fingerprint(runtime.core)
                 if current != self._last_fingerprint:
                     self._last_fingerprint = current
                     world.notify("changed", self)

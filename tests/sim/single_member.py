@@ -33,7 +33,7 @@ from raft.types import Entry, HardState
 from tests.sim.disk import DiskSession, VirtualDisk
 from tests.sim.store import SimStoreEngine
 
-__all__ = ("SoloMember", "SoloHost", "solo_config")
+__all__ = ("SoloHost", "SoloMember", "solo_config")
 
 T = TypeVar("T")
 
@@ -158,7 +158,7 @@ class SoloMember:
             snapshot=start.base,
             entries=start.entries,
             applied=opened.machine.applied_index,
-            filed=start.filed,
+            unloaded=start.unloaded,
         )
         history = _History(opened.machine)
         core = MemberCore(

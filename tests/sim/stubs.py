@@ -33,8 +33,8 @@ __all__ = (
     "command",
     "done",
     "entry",
-    "invoke",
     "expect_violation",
+    "invoke",
     "watch",
 )
 
@@ -143,13 +143,13 @@ class StubProcess:
         )
         self.snapshots = [SimpleNamespace(index=GENESIS)]
         files = SimpleNamespace(snapshots=lambda: self.snapshots, store_open=True)
-        self.running = SimpleNamespace(
+        self.runtime = SimpleNamespace(
             snapshots=SimpleNamespace(_files=files),
             opened=SimpleNamespace(files=files),
             loop=SimpleNamespace(_running=True),
         )
         self.start = SimpleNamespace(
-            filed=None,
+            unloaded=None,
             hard_state=HardState(GENESIS, NO_NODE, GENESIS),
             base=(GENESIS, GENESIS),
             entries=[],
@@ -162,7 +162,7 @@ class StubProcess:
         self.incarnation += 1
         log = self.raft.log
         self.start = SimpleNamespace(
-            filed=None,
+            unloaded=None,
             hard_state=HardState(self.raft.term, self.raft.vote, log.commit),
             base=(log.base_index, log.base_term),
             entries=list(log._entries),

@@ -26,7 +26,7 @@ from tests.sim.single_member import SoloHost, SoloMember, solo_config
 from tests.sim.sweep_model import Model, draw, pairs_of
 from tests.support.memory_store import MemoryStore
 
-__all__ = ("CRASHES", "MemberHistory", "CrashPoint", "record_workload", "sweep", "sweep_recoveries")
+__all__ = ("CRASHES", "CrashPoint", "MemberHistory", "record_workload", "sweep", "sweep_recoveries")
 
 CRASHES: Final = (None, *CrashPolicy)
 """All crash types. None is a process kill, which preserves the page cache."""
@@ -187,7 +187,7 @@ class MemberHistory:
         last = start.base[0]
         assert start.hard_state.term >= self.term, "the term decreased"
         assert self.journal.at(last) or last == GENESIS[0], f"entry {last} was never written"
-        first = start.filed.floor[0] + 1 if start.filed is not None else last + 1
+        first = start.unloaded.floor[0] + 1 if start.unloaded is not None else last + 1
         for entry in member.wal.reader.read(first, last, sys.maxsize):
             expected = self.journal.at(entry.index)
             assert entry == expected, f"entry {entry.index} is {entry}, expected {expected}"

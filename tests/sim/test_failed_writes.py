@@ -11,7 +11,7 @@ from tests.sim.scripted_cluster import KEY, directed
 def test_deferred_messages_are_discarded_after_a_failed_write() -> None:
     with directed(3) as sim:
         leader = sim.leader
-        loop, sent = leader.running.loop, []
+        loop, sent = leader.runtime.loop, []
         for _ in range(100):
             sim.call(leader, "KV/Range", rpc_pb2.RangeRequest(key=KEY))
             if loop._deferred._timers:

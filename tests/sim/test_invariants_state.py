@@ -187,10 +187,10 @@ def test_i25_nothing_after_a_failed_write(world: StubWorld) -> None:
         logged.write(HardState(3, 3, 1), 3)
     invariant.stepped(p)
     invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))  # The loop has not seen the error yet.
-    p.running.loop._running = False
+    p.runtime.loop._running = False
     with expect_violation("I25"):
         invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))
-    p.running.loop._running = True
+    p.runtime.loop._running = True
     for _ in range(21):
         world.now_ns += S // 10
         invariant.stepped(p)
@@ -234,7 +234,7 @@ def test_i27_power_losses_are_survived(world: StubWorld) -> None:
     logged.disk.power_loss(CrashPolicy.DROP_ALL)
     _, recovered = Wal.open(logged.disk.session(), DIRECTORY, keep_after=1)
     p.start = SimpleNamespace(
-        filed=None,
+        unloaded=None,
         hard_state=recovered.hard_state,
         base=recovered.base,
         entries=recovered.entries,
@@ -252,7 +252,7 @@ def test_i27_lost_disk_is_allowed_if_a_majority_has_the_entries(world: StubWorld
     recorder.end(p)  # type: ignore[arg-type]
     world.decided = p.machine.members, 3
     p.start = SimpleNamespace(
-        filed=None, hard_state=HardState(3, 1, 0), base=(0, 0), entries=[], votes_from_term=3
+        unloaded=None, hard_state=HardState(3, 1, 0), base=(0, 0), entries=[], votes_from_term=3
     )
     for other, last_term in ((2, 3), (3, 2)):
         log = DurableLog(HardState(3, 2, 1), (1, 1), [2, 2, last_term])

@@ -225,7 +225,7 @@ def test_a_slow_leader_tries_another_successor_if_one_does_not_campaign(position
     with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
         old = sim.leader
         others = [each for each in sim.members if each is not old]
-        others.pop(position).raft.abstain(True)
+        others.pop(position).raft.suppress_campaigns(True)
         old.disk.extra_ns = 1_000 * MS
         write_while(sim, others[0], 25, 0.5)
         assert sim.leader is others[0]
@@ -310,7 +310,7 @@ def test_a_defragmentation_without_writes_is_a_stall() -> None:
     with directed(1) as sim:
         leader = sim.leader
         grant(sim, 2)
-        leader.running.copies.stalled_until_ns = sim.world.now_ns + 4_000 * MS
+        leader.runtime.copies.stalled_until_ns = sim.world.now_ns + 4_000 * MS
         done = sim.call(leader, "Maintenance/Defragment", rpc_pb2.DefragmentRequest())
         assert done.status is CallStatus.OK
         sim.run(1.5)

@@ -27,7 +27,7 @@ from kvstore.registry.registry import Registry
 from kvstore.store.node.host import OsHost
 from kvstore.store.statemachine import CommandKind
 
-__all__ = ("SERVICES", "WallClock", "open_shop", "write_traffic_reports", "wall_clock")
+__all__ = ("SERVICES", "WallClock", "open_shop", "wall_clock", "write_traffic_reports")
 
 _NAMES = """
 accounts basket billing catalog checkout coupons delivery fraud frontend images invoices ledger mail
@@ -146,4 +146,4 @@ async def write_traffic_reports(registry: Registry) -> None:
             key=report_key("default", caller, f"{caller}-1"),
             value=write_report(TrafficReport(10.0, some)).encode(),
         )
-        await registry.node.submit(CommandKind.PUT, request.SerializeToString())
+        await registry.node.write_async(CommandKind.PUT, request.SerializeToString())

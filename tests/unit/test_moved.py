@@ -12,7 +12,8 @@ import pytest
 from kvstore.client import TlsError, Watch
 from kvstore.client.registry import LeastRequests
 from kvstore.moved import MODULES, NAMES, current_name
-from raft.node import RaftNode
+from raft.node import Config, RaftNode
+from raft.types import ConfState, Filed, HardState, Role
 from tests.support import commits
 from tests.support.builds import ROOT
 
@@ -102,6 +103,30 @@ def test_old_attribute_names_of_public_classes_work():
     error = TlsError("handshake failed")
     error.lasting = False
     assert (error.lasting, error.permanent) == (False, False)
+
+
+def test_raft_node_works_through_its_old_names():
+    node = RaftNode(
+        Config(node_id=1, random=lambda _below: 0),
+        hard_state=HardState(1, 0, 2),
+        conf=ConfState((1, 2)),
+        snapshot=(2, 1),
+        entries=[],
+        applied=0,
+        filed=Filed((0, 0), [(1, 1)], [2]),
+    )
+    assert (node.floor_index, node.filed_conf_changes) == (0, [2])
+    assert not any((node.offered, node.learners_wait, node.disk_hangs, node.wanted_snapshot))
+    assert node.committed_behind(peer=3, index=0, term=1) is None
+    node.feed_learners(most=1)
+    node.give_up_leader()
+    node.abstain(abstains=True)
+    state = node._state
+    assert (node.role, state.abstains, state.campaigns_suppressed) == (Role.FOLLOWER, True, True)
+    state.now, state.after, state.log.handed = [], [], 1
+    assert state.now is state.messages
+    assert state.after is state.messages_after_persist
+    assert state.log.applying == 1
 
 
 def test_command_kinds_keep_their_numbers():

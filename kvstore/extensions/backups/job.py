@@ -125,7 +125,7 @@ class BackupJobs:
             value = secrets.token_hex(16).encode()
             item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, value)
             try:
-                await self._node.submit_batch([item])
+                await self._node.write_batch_async([item])
             except EtcdError as error:
                 detach(error)
         return await self._read_lineage()

@@ -98,7 +98,7 @@ class MarkRecorder:
 
     async def _copy_from(self, peer: int, first: int, last: int) -> None:
         """Adds a peer's marks for a range of revisions. The peer may not record any."""
-        call = self._node.calls.call
+        call = self._node.peer_rpc.call
         try:
             while marks := unpack_marks(await call(peer, _RPC, [first, last], _CALL_TIMEOUT_S)):
                 now_ms = self.now_ms()
@@ -124,7 +124,7 @@ async def recording_marks(node: Node) -> AsyncIterator[None]:
     """Records time marks and adds them to the member's backups."""
     recorder = MarkRecorder(node)
     node.register_rpc(_RPC, recorder.serve)
-    node.running.backups.time_marks = recorder
+    node.runtime.backups.time_marks = recorder
     task = asyncio.create_task(recorder.run(), name="time marks")
     try:
         yield

@@ -117,7 +117,7 @@ class Scheduler(Collector):
     async def _fetch(self, peer: int) -> MemberStatus | None:
         sent_at = self._node.clock()
         try:
-            response = await self._node.calls.call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
+            response = await self._node.peer_rpc.call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
         except EtcdError as error:  # unreachable, an older version, or without a destination
             detach(error)
             return None

@@ -85,7 +85,7 @@ class AutopilotEndpoints:
         """Checks a member that is too old to report its position, as during a rolling upgrade."""
         node = self._node
         try:
-            applied = await node.calls.call(
+            applied = await node.peer_rpc.call(
                 server.id, APPLIED_METHOD, node.revision, _APPLIED_TIMEOUT_S
             )
         except EtcdError as error:

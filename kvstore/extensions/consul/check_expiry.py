@@ -143,7 +143,7 @@ class CheckReaper:
             expire = partial(self._expire_service_check, check)
             try:
                 if expire(entry.valid_instance, 0) is not entry.instance:
-                    await self._registry.amend(entry.name, expire)
+                    await self._registry.update(entry.name, expire)
             except ValidationError as error:  # the instance is already at the size limit
                 _LOG.warning(
                     "%s: cannot mark expired check %r as critical: %s", entry.name, check.id, error

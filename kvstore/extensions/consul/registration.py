@@ -418,7 +418,7 @@ class Registrar:
     ) -> Instance | None:
         """Changes a service of a current view, and returns it. Returns None if it is gone."""
         try:
-            entry = await self._registry.amend(
+            entry = await self._registry.update(
                 name, change, is_heartbeat=is_heartbeat, caught_up=True
             )
         except EtcdError as error:

@@ -280,5 +280,5 @@ def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
 
 
 async def _submit(node: Node, *items: BatchItem) -> bool:
-    result = await node.submit_batch(items, principal=PRINCIPAL.get())
+    result = await node.write_batch_async(items, principal=PRINCIPAL.get())
     return all(each.failure == BatchFailure.NONE for each in result.outcomes)

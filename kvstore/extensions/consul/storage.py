@@ -80,7 +80,7 @@ async def write(node: Node, request: TxnRequest) -> int:
     if len(payload) > node.config.max_request_bytes:
         raise BodyTooLargeError(len(payload), node.config.max_request_bytes)
     try:
-        result = await node.submit(CommandKind.TXN, payload, PRINCIPAL.get())
+        result = await node.write_async(CommandKind.TXN, payload, PRINCIPAL.get())
     except EtcdError as error:
         if error == LEASE_NOT_FOUND:  # the session expired in the meantime
             return 0
@@ -92,7 +92,7 @@ async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, byte
     """Submits a command as the client and returns the revision and response. Raises client-facing
     errors."""
     try:
-        result = await node.submit(kind, request.SerializeToString(), PRINCIPAL.get())
+        result = await node.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
     return result.revision, result.body

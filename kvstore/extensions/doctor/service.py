@@ -61,7 +61,9 @@ class DiagnosticsService(GrpcService):
             response.metrics = generate_latest(self._node.metrics.registry).decode()
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
-                status = await self._node.calls.call(self._node.member_id, BACKUP_STATUS, None, 1.0)
+                status = await self._node.peer_rpc.call(
+                    self._node.member_id, BACKUP_STATUS, None, 1.0
+                )
                 last = status.get("last") if isinstance(status, dict) else None
                 response.has_backup = bool(last)
                 response.backup_revision = last["revision"] if last else 0
@@ -110,4 +112,6 @@ class DiagnosticsService(GrpcService):
             response.prefixes.add(prefix=prefix, keys=keys, size_bytes=size_bytes)
 
     async def _key_sizes(self, position: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._node.reading(lambda view: view.key_sizes(position), linearizable=False)
+        return await self._node.read_async(
+            lambda view: view.key_sizes(position), linearizable=False
+        )

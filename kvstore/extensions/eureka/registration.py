@@ -113,7 +113,7 @@ class WriteEndpoints:
 
     async def _heartbeat(self, name: InstanceName, permitted: bool) -> bool:
         """Sends a heartbeat. Returns False if the instance does not exist or has no TTL."""
-        (ttl_s,) = await self._registry.heartbeat((), (name,), permitted)
+        (ttl_s,) = await self._registry.heartbeat_async((), (name,), permitted)
         return ttl_s > 0
 
     async def cancel(self, _req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
@@ -130,7 +130,7 @@ class WriteEndpoints:
             raise ApiError(HTTPStatus.BAD_REQUEST, "missing query parameter: value")
         name = instance_name(app, id_)
         if status is Status.UP:
-            await self._registry.amend(name, _in_service)
+            await self._registry.update(name, _in_service)
         else:
             await self._registry.override(name, status)
         return empty()
@@ -158,7 +158,7 @@ class WriteEndpoints:
     async def annotate(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
         """PUT apps/APP/ID/metadata?rack=r2"""
         more = dict(req.request.query)
-        await self._registry.amend(
+        await self._registry.update(
             instance_name(app, id_), lambda instance, now_ms: _with_metadata(instance, more, now_ms)
         )
         return empty()

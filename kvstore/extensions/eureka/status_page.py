@@ -61,7 +61,7 @@ class StatusPage:
             else (" No leader is reachable: reads are still served, but registrations fail.")
         )
         yield f"<p>Member <b>{name}</b>.{leader}"
-        for service, note in sorted(self._registry.catalog.guards.items()):
+        for service, note in sorted(self._registry.catalog.self_preservation.items()):
             if service.namespace == DEFAULT_NAMESPACE and may_read(req.permissions, service):
                 yield _self_preservation_notice(service.service, note.fields)
 

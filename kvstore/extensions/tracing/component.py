@@ -46,8 +46,8 @@ async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIter
     }
     exporter = await asyncio.to_thread(Exporter, config, member, context.metrics.registry)
     sampler = Sampler(config.rate_per_million, exporter)
-    running = node.running
-    running.core.recorder = StageRecorder(running.loop.is_turning)
+    runtime = node.runtime
+    runtime.core.recorder = StageRecorder(runtime.loop.is_turning)
     trace_methods(context.api.table, sampler)
     context.middlewares.append(tracing_middleware(sampler))
     _LOG.info(

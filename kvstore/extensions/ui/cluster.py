@@ -67,7 +67,7 @@ class ClusterHandlers:
         if member == self._node.member_id:
             return self._stats.report()
         try:
-            response = await self._node.calls.call(
+            response = await self._node.peer_rpc.call(
                 member, STATS_METHOD, None, limits.STATS_TIMEOUT_S
             )
         except EtcdError as error:
@@ -195,7 +195,7 @@ async def backup_status(node: Node) -> dict[str, Any] | None:
 
 async def _fetch(node: Node, member: int) -> MemberStatus | None:
     try:
-        response = await node.calls.call(member, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
+        response = await node.peer_rpc.call(member, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
     except EtcdError as error:
         detach(error)
         return None

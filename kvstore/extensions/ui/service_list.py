@@ -78,7 +78,7 @@ class ServiceList:
         self._rows: dict[ServiceName, ServiceRow] = {}
         """Rows by service, with the most recently changed last."""
         self._order: list[ServiceRow] | None = None
-        self._guards: dict[ServiceName, SelfPreservationRecord] = {}
+        self._self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
         self._dirty: set[ServiceName] | None = None
         """Services whose rows must be refreshed. None means all."""
         self._removed: deque[tuple[int, ServiceName]] = deque()
@@ -160,17 +160,17 @@ class ServiceList:
     async def _refresh(self) -> None:
         catalog = self._catalog
         revision = catalog.revision
-        guards = dict(catalog.guards)
+        records = dict(catalog.self_preservation)
         if self._dirty is None:
             names: Iterable[ServiceName] = {**self._rows, **catalog.services}
         else:
             names = self._dirty
             names |= {
                 name
-                for name in guards.keys() | self._guards.keys()
-                if guards.get(name) is not self._guards.get(name)
+                for name in records.keys() | self._self_preservation.keys()
+                if records.get(name) is not self._self_preservation.get(name)
             }
-        self._dirty, self._guards = set(), guards
+        self._dirty, self._self_preservation = set(), records
         try:
             async for name in time_sliced(names):
                 await self._refresh_row(name)
@@ -188,7 +188,7 @@ class ServiceList:
                 self._record_removal(revision, name)
             return
         entries = list(service.entries.values())
-        row = await _build_row(name, entries, self._guards.get(name), revision)
+        row = await _build_row(name, entries, self._self_preservation.get(name), revision)
         before = self._rows.get(name)
         if before is None or before.text != row.text:
             self._rows.pop(name, None)
@@ -204,7 +204,7 @@ class ServiceList:
 async def _build_row(
     name: ServiceName,
     entries: Sequence[CatalogEntry],
-    guard: SelfPreservationRecord | None,
+    record: SelfPreservationRecord | None,
     since: int,
 ) -> ServiceRow:
     counts: Counter[str] = Counter()
@@ -230,7 +230,7 @@ async def _build_row(
     health = HEALTHY
     if not healthy:
         health = FAILING
-    elif stale or guard is not None or not _PROBLEM_STATUSES.isdisjoint(counts):
+    elif stale or record is not None or not _PROBLEM_STATUSES.isdisjoint(counts):
         health = IMPAIRED
     fields: dict[str, Any] = {
         "namespace": name.namespace,
@@ -245,7 +245,7 @@ async def _build_row(
         "tags": sorted(tags),
         # This value is the same on every member, regardless of when it started.
         "revision": max((entry.revision for entry in entries), default=0),
-        "guard": None if guard is None else representations.self_preservation(name, guard),
+        "guard": None if record is None else representations.self_preservation(name, record),
     }
     words = " ".join((*name, _HEALTH_NAMES[health], *counts, *versions, *zones, *tags)).lower()
     return ServiceRow(health, name, since, counts.total(), json_text(fields), words)

@@ -67,7 +67,7 @@ class ServiceHandlers(HandlerGroup):
         permit(self._authenticator, name)
         if line is None:
             raise no_instance(InstanceName(*name, "")) from None
-        note = self._registry.catalog.guards.get(name)
+        note = self._registry.catalog.self_preservation.get(name)
         state = ExplainContext(
             self._registry.has_leader, None, None if note is None else note.fields, result.standby
         )

@@ -53,7 +53,7 @@ class BridgeContext(NamedTuple):
         while children := await self.children(path):
             path = children[0]
         request = DeleteRangeRequest(key=Keys(self.tree.prefix).counters(path))
-        await self.node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        await self.node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
         return path
 
     async def instance_paths(self, *, dubbo: bool) -> list[str]:

@@ -206,7 +206,7 @@ class Registrar:
                 batch.append(items.pop())
                 size += len(batch[-1].value)
             self.wakeup.set()
-            result = await self._context.node.submit_batch(batch)
+            result = await self._context.node.write_batch_async(batch)
             if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
                 raise NO_SPACE
 

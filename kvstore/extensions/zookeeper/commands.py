@@ -134,6 +134,6 @@ class FourLetterCommands:
             return TreeView(view, self._settings.prefix).count_descendants("/")
 
         started = monotonic()
-        nodes = 1 + await self._node.reading(count, linearizable=False)
+        nodes = 1 + await self._node.read_async(count, linearizable=False)
         self._count_valid_until = started + _COUNTING_SHARE * (monotonic() - started)
         return nodes

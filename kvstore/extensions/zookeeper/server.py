@@ -80,7 +80,7 @@ class ZooKeeperServer:
         node = self._node
         if not self._tasks or node.stopped or node.fenced or not self.tree.enabled:
             return False
-        grace_s = _LEADERLESS_ELECTIONS * node.running.core.timing.election_s
+        grace_s = _LEADERLESS_ELECTIONS * node.runtime.core.timing.election_s
         return bool(node.leader_id) or node.clock() - self._leader_seen_at < grace_s
 
     def connection(self, client: Client) -> Session:

@@ -154,7 +154,7 @@ class Session(Pipeline):
         if not self._host.serving:
             self.close("this member is not serving")
         elif (
-            request.session_id and self._node.running.core.jobs.paused and not self._node.is_leader
+            request.session_id and self._node.runtime.core.jobs.paused and not self._node.is_leader
         ):
             # The password cannot be checked now, so the session could expire while it waits.
             self.close("this member is replacing its store")
@@ -380,7 +380,7 @@ class Session(Pipeline):
         self._node.read(execute, done, linearizable=synced, short=True)
 
     def _execute_reads(self, tree: TreeView) -> None:
-        queue, clock = self._queue, self._node.running.core.clock
+        queue, clock = self._queue, self._node.runtime.core.clock
         deadline = clock() + SLICE_S
         for position in range(MAX_STEP_REQUESTS):
             if not queue or self._writing_paused or (position and clock() > deadline):

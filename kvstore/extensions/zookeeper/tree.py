@@ -67,12 +67,12 @@ class Tree:
     def start(self) -> None:
         """Starts publishing changes, and enables the feature in the background."""
         self.revision = self.node.revision
-        self.node.running.core.applier.observers.append(self._changed)
+        self.node.runtime.core.applier.observers.append(self._changed)
         self._tasks.add(asyncio.create_task(self._enable()))
 
     async def stop(self) -> None:
         """Stops the background work."""
-        self.node.running.core.applier.observers.remove(self._changed)
+        self.node.runtime.core.applier.observers.remove(self._changed)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -120,7 +120,7 @@ class Tree:
             except Exception as error:
                 return error
 
-        result = await self.node.reading(guarded, linearizable=linearizable)
+        result = await self.node.read_async(guarded, linearizable=linearizable)
         if isinstance(result, Exception):
             raise result
         return result[0]
@@ -132,12 +132,12 @@ class Tree:
         if cost and node.over_quota(cost):
             raise errors.NO_SPACE
         payload = write_payload(self.prefix, node.wall_ms(), session, SUPER, operations)
-        return read_outcome((await node.submit(CommandKind.ZNODES, payload, MEMBER)).body)
+        return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
 
     async def close_session(self, session_id: int) -> None:
         """Ends a session if it is alive, and deletes its ephemeral nodes in one revision."""
         payload = close_session_payload(self.prefix, session_id)
-        await self.node.submit(CommandKind.ZNODES, payload, MEMBER)
+        await self.node.write_async(CommandKind.ZNODES, payload, MEMBER)
 
     # ---- changes ---------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class Tree:
     async def _catch_up(self) -> None:
         while self.behind and not self.node.stopped:
             try:
-                await self.node.reading(self._replay, linearizable=False)
+                await self.node.read_async(self._replay, linearizable=False)
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(_RETRY_S)

@@ -61,7 +61,9 @@ class MemberBarrier:
 
     async def _confirms(self, member: int, method: str, request: int) -> bool:
         try:
-            return await self._node.calls.call(member, method, request, _RESPONSE_TIMEOUT_S) is True
+            return (
+                await self._node.peer_rpc.call(member, method, request, _RESPONSE_TIMEOUT_S) is True
+            )
         except EtcdError as error:
             detach(error)
             return False

@@ -33,7 +33,7 @@ def serve_position(node: Node) -> None:
     """Registers the RPC's handler."""
 
     async def respond(_request: Any) -> list[int]:
-        raft = node.running.core.raft
+        raft = node.runtime.core.raft
         position = RaftPosition(
             node.leader_id,
             raft.term,
@@ -50,7 +50,7 @@ def serve_position(node: Node) -> None:
 async def fetch_position(node: Node, member_id: int) -> RaftPosition | None:
     """Returns a member's position, or None if it is unreachable or too old to report it."""
     try:
-        response = await node.calls.call(member_id, _METHOD, None, _TIMEOUT_S)
+        response = await node.peer_rpc.call(member_id, _METHOD, None, _TIMEOUT_S)
     except EtcdError as error:
         detach(error)
         return None

@@ -119,7 +119,7 @@ class CorruptionChecker:
             return view.hash_chunk(start, until)
             yield
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)
 
     async def differing(self) -> list[int]:
         """Runs the check at startup, and returns the members whose history differs from ours.
@@ -166,7 +166,7 @@ class CorruptionChecker:
         needed = max(until, chunk.compact_revision)
         request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
         try:
-            theirs = await self._node.calls.call(member_id, HASH_SPAN, request)
+            theirs = await self._node.peer_rpc.call(member_id, HASH_SPAN, request)
             if type(theirs) is not int:
                 raise MALFORMED_RESPONSE
         except EtcdError as error:
@@ -199,4 +199,4 @@ class CorruptionChecker:
                 raise FUTURE_REVISION
             return (yield from view.hash_span(start, stop, compact))
 
-        return await self._node.reading(reading, linearizable=False)
+        return await self._node.read_async(reading, linearizable=False)

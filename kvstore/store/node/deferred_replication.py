@@ -87,11 +87,11 @@ class DeferredSender:
         self,
         loop: asyncio.AbstractEventLoop,
         send: Callable[[int, list[Message]], None],
-        notices: CommitNotifier,
+        notifier: CommitNotifier,
     ) -> None:
         self._loop = loop
         self._send = send
-        self._notices = notices
+        self._notifier = notifier
         self._ranking = _Ranking(0, ())
         self._appends: dict[int, _AppendBatch] = {}
         self._heartbeats: dict[int, Heartbeat] = {}
@@ -133,15 +133,15 @@ class DeferredSender:
         if message.to != ranking.slowest_in_quorum or type(message) is not Append:
             return message.to in ranking.outside_quorum
         index = message.prev_index + 1
-        return index in map(self._notices.forwarded_index, ranking.outside_quorum)
+        return index in map(self._notifier.forwarded_index, ranking.outside_quorum)
 
     def _defer(self, message: Message) -> bool:
         """Defers a message if possible, and returns whether it did."""
         peer_id = message.to
-        if message.term != self._ranking.term or self._notices.has_clients(peer_id):
+        if message.term != self._ranking.term or self._notifier.has_clients(peer_id):
             return False
         if type(message) is Append and len(message.entries) == 1:
-            return self._notices.has_write_burst(peer_id) and self._gather(message)
+            return self._notifier.has_write_burst(peer_id) and self._gather(message)
         if type(message) is Heartbeat and message.read_id:
             before, now = self._round_at.get(peer_id), self._loop.time()
             self._round_at[peer_id] = now

@@ -40,11 +40,11 @@ class FeatureNegotiator:
     def __init__(
         self,
         machine: Callable[[], StateMachine],
-        calls: PeerRpcClient,
+        peer_rpc: PeerRpcClient,
         submit: Callable[[int, bytes], Awaitable[ApplyResult]],
     ) -> None:
         self._machine = machine
-        self._calls = calls
+        self._peer_rpc = peer_rpc
         self._submit = submit
         self._warned_at: float | None = None
         self.has_instances: Callable[[], bool] = lambda: False
@@ -131,7 +131,7 @@ class FeatureNegotiator:
     ) -> Collection[str]:
         """Returns the features that a member supports, or none if the query fails."""
         try:
-            supported = await self._calls.call(member_id, _METHOD, None, timeout_s)
+            supported = await self._peer_rpc.call(member_id, _METHOD, None, timeout_s)
             if type(supported) is not list:
                 raise MALFORMED_RESPONSE
         except EtcdError as error:

@@ -28,11 +28,11 @@ class HistoryHashes:
 
     def __init__(
         self,
-        calls: PeerRpcClient,
+        peer_rpc: PeerRpcClient,
         reading: Callable[..., Awaitable[HashResult]],
         connected_members: Callable[[], Iterable[int]],
     ) -> None:
-        self._calls = calls
+        self._peer_rpc = peer_rpc
         self._reading = reading
         self._connected_members = connected_members
         self._requested: dict[int, None] = {}
@@ -66,7 +66,7 @@ class HistoryHashes:
 
     async def _notify_peer(self, member_id: int, revision: int) -> None:
         try:
-            await self._calls.call(member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S)
+            await self._peer_rpc.call(member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S)
         except EtcdError as error:
             detach(error)  # The member is unreachable, or too old to support this RPC.
 

@@ -25,7 +25,7 @@ class ClusterMember(Protocol):
     member_id: int
 
     @property
-    def calls(self) -> PeerRpcClient: ...
+    def peer_rpc(self) -> PeerRpcClient: ...
 
     @property
     def term(self) -> int: ...
@@ -59,7 +59,7 @@ class StateReader(Protocol):
 
     async def linearize(self) -> None: ...
 
-    async def reading(
+    async def read_async(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T: ...
 
@@ -81,6 +81,6 @@ class Proposer(Protocol):
         self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
     ) -> None: ...
 
-    async def submit(
+    async def write_async(
         self, kind: int, payload: bytes, principal: Principal | None = None
     ) -> ApplyResult: ...

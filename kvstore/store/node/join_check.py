@@ -37,8 +37,8 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 class JoinChecker:
     """Decides, on behalf of the cluster, whether a member with no data may start."""
 
-    def __init__(self, node: _Member, running: MemberRuntime) -> None:
-        self._running = running
+    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
+        self._runtime = runtime
         self._node = node
 
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
@@ -54,7 +54,7 @@ class JoinChecker:
         """Returns the status of a member that has no data, or only the leader for
         `LEADER_QUERY`."""
         node = self._node
-        raft = self._running.core.raft
+        raft = self._runtime.core.raft
         on_disk = await self._conf_changes_on_disk() if requester_id in raft.conf.voters else []
         local_status = self._local_status(requester_id)
         if local_status is not None:
@@ -79,7 +79,7 @@ class JoinChecker:
         if member_id in machine.removed_members:
             return JoinState.REMOVED
         member = machine.members.get(member_id)
-        progress = self._running.core.raft.progress().get(member_id)
+        progress = self._runtime.core.raft.progress().get(member_id)
         has_acknowledged = progress is not None and progress.match > 0
         if has_acknowledged or (member is not None and has_run(member)):
             return JoinState.HAS_RUN
@@ -88,9 +88,9 @@ class JoinChecker:
     async def _conf_changes_on_disk(self) -> list[Entry]:
         """Returns the uncommitted membership changes that have been only on disk since a
         restart."""
-        running = self._running
-        raft, reader = running.core.raft, running.opened.wal.reader
-        indexes = raft.filed_conf_changes
+        runtime = self._runtime
+        raft, reader = runtime.core.raft, runtime.opened.wal.reader
+        indexes = raft.unloaded_conf_changes
         if not indexes or not raft.conf_in_doubt:
             return []
         result: asyncio.Future[list[Entry]] = asyncio.get_running_loop().create_future()
@@ -101,7 +101,7 @@ class JoinChecker:
             if not result.done():
                 result.set_result(entries if error is None else [])
 
-        running.submit_disk_read(
+        runtime.submit_disk_read(
             lambda: [e for at in indexes for e in reader.read(at, at, 1)], report
         )
         return await result
@@ -113,7 +113,7 @@ class JoinChecker:
         is admitted on this basis only if the cluster cannot decide without it and the set of voters
         is certain.
         """
-        node, raft = self._node, self._running.core.raft
+        node, raft = self._node, self._runtime.core.raft
         voters = raft.conf.voters
         voters_uncertain = (
             raft.voters_in_doubt(member_id, on_disk)
@@ -142,7 +142,7 @@ class JoinChecker:
 
     async def _forward_or_admit(self, requester_id: int) -> JoinStatus:
         try:
-            state, term = integers_of(await self._node.calls.call_leader(_ADMIT, requester_id))
+            state, term = integers_of(await self._node.peer_rpc.call_leader(_ADMIT, requester_id))
             return JoinStatus(JoinState.from_wire(state), term, self._node.leader_id)
         except EtcdError as error:
             if error.code is not Code.UNIMPLEMENTED:
@@ -165,7 +165,7 @@ class JoinChecker:
             return self._undecided
         term = node.term
         own = node.config.name, tuple(node.config.advertise_client_urls)
-        await node.submit(
+        await node.write_async(
             CommandKind.MEMBER_ATTRIBUTES, member_attributes_payload(node.member_id, *own)
         )
         if node.term != term:

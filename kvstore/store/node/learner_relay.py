@@ -40,9 +40,9 @@ def source_of(learner: int, learners: Sequence[int]) -> int:
 class LearnerRelay:
     """Fetches entries from an upstream learner and serves them to downstream learners."""
 
-    def __init__(self, node: ClusterMember, running: MemberRuntime) -> None:
+    def __init__(self, node: ClusterMember, runtime: MemberRuntime) -> None:
         self._node = node
-        self._running = running
+        self._runtime = runtime
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
         self._notified_index = 0
@@ -58,21 +58,21 @@ class LearnerRelay:
         if len(arguments) != 3:
             raise MALFORMED_REQUEST
         learner, index, term = arguments
-        running = self._running
-        raft = running.core.raft
-        running.loop.on_turn = self._wake_waiters
+        runtime = self._runtime
+        raft = runtime.core.raft
+        runtime.loop.on_turn = self._wake_waiters
         try:
-            async with asyncio.timeout(running.timing.election_s):
+            async with asyncio.timeout(runtime.timing.election_s):
                 while raft.commit_index <= index:
                     await self._committed.wait()
         except TimeoutError:
             pass  # An empty response shows that this member is alive.
-        append = raft.committed_behind(learner, index, term)
+        append = raft.committed_after(learner, index, term)
         return None if append is None else to_wire(append)
 
     def _wake_waiters(self) -> None:
         """Wakes the pending requests if the commit index has advanced."""
-        commit = self._running.core.raft.commit_index
+        commit = self._runtime.core.raft.commit_index
         if commit > self._notified_index:
             self._notified_index = commit
             self._committed.set()
@@ -82,28 +82,28 @@ class LearnerRelay:
 
     async def run(self) -> None:
         """Polls the upstream learner for entries whenever this member has one."""
-        running = self._running
-        raft = running.core.raft
+        runtime = self._runtime
+        raft = runtime.core.raft
         while True:
             source = source_of(self._node.member_id, raft.conf.learners)
-            if not source or running.space.fenced:
-                await asyncio.sleep(running.timing.election_s)
+            if not source or runtime.disk_monitor.fenced:
+                await asyncio.sleep(runtime.timing.election_s)
                 continue
             request = [self._node.member_id, raft.commit_index, raft.term]
             try:
-                response = await self._node.calls.call(
-                    source, _ENTRIES, request, 2 * running.timing.election_s
+                response = await self._node.peer_rpc.call(
+                    source, _ENTRIES, request, 2 * runtime.timing.election_s
                 )
-                if response is not None and not running.space.fenced:
+                if response is not None and not runtime.disk_monitor.fenced:
                     self._accept(response)
             except EtcdError as error:
                 detach(error)
-                await asyncio.sleep(running.timing.election_s)
+                await asyncio.sleep(runtime.timing.election_s)
             # Entries committed during this delay are batched into the next response.
             await asyncio.sleep(RELAY_POLL_INTERVAL_S)
 
     def _accept(self, response: Any) -> None:
-        running = self._running
+        runtime = self._runtime
         try:
             message = from_wire(response)
         except WireError as error:
@@ -111,7 +111,7 @@ class LearnerRelay:
         if not isinstance(message, Append):
             raise MALFORMED_RESPONSE
         try:
-            running.core.raft.take_committed(message)
+            runtime.core.raft.take_committed(message)
         except InvariantBroken as error:
-            running.loop.fail(error)
-        running.loop.wake()
+            runtime.loop.fail(error)
+        runtime.loop.wake()

@@ -56,14 +56,14 @@ class LeaseCalls:
         node: ServingReader,
         core: MemberCore,
         loop: MemberLoop,
-        calls: PeerRpcClient,
-        space: DiskMonitor,
+        peer_rpc: PeerRpcClient,
+        disk_monitor: DiskMonitor,
     ) -> None:
-        self._space = space
+        self._disk_monitor = disk_monitor
         self._node = node
         self._core = core
         self._loop = loop
-        self._calls = calls
+        self._peer_rpc = peer_rpc
         self._reconfirm_s = core.timing.confirmed_s * _RECONFIRM_FRACTION
         self._reconfirming = False
 
@@ -92,7 +92,7 @@ class LeaseCalls:
         if (error := self._rejection) is not None:
             done(None, error)
         elif not self._core.is_leader:
-            self._calls.renew(lease_id, done, self._method(permitted))
+            self._peer_rpc.renew(lease_id, done, self._method(permitted))
         else:
             forward = partial(self.keep_alive, lease_id, done, permitted)
             self._keep_alive_here(lease_id, partial(_forward_if_deposed, forward, done), permitted)
@@ -110,7 +110,7 @@ class LeaseCalls:
         read, because reusing a confirmation relies on clocks.
         """
         core = self._core
-        if not core.is_leader or self._space.fenced or self._node.stopped:
+        if not core.is_leader or self._disk_monitor.fenced or self._node.stopped:
             return 0
         if core.applier.machine.auth.enabled:
             return 0
@@ -188,7 +188,7 @@ class LeaseCalls:
         elif len(lease_ids) > MAX_RENEWALS_PER_CALL:
             done(None, errors.REQUEST_TOO_LARGE)
         elif not self._core.is_leader:
-            self._calls.renew_many(lease_ids, done, self._method(permitted), wait)
+            self._peer_rpc.renew_many(lease_ids, done, self._method(permitted), wait)
         else:
             forward = partial(self.renew, lease_ids, done, permitted, wait)
             here = partial(_forward_if_deposed, forward, done)
@@ -208,7 +208,7 @@ class LeaseCalls:
         """Returns a lease's remaining and granted TTL according to the leader."""
         if self._core.is_leader:
             return await self._own_times(lease_id, keys)
-        response = await self._calls.call_leader(TIMES, [lease_id, keys])
+        response = await self._peer_rpc.call_leader(TIMES, [lease_id, keys])
         match response:
             case [int(ttl), int(granted_ttl), [*attached]]:
                 return LeaseTimes(ttl, granted_ttl, attached)
@@ -222,7 +222,7 @@ class LeaseCalls:
                 return []
             return (yield from view.lease_keys(lease_id))
 
-        attached = await self._node.reading(reading, linearizable=True)
+        attached = await self._node.read_async(reading, linearizable=True)
         core = self._core
         if not core.lessor.primary:
             raise errors.LEADER_CHANGED

@@ -7,8 +7,8 @@ plus one election timeout, which covers renewals that the old leader confirmed j
 stepped down. If a lease has a checkpoint (see `lease_checkpoints`), that replaces the full TTL.
 
 An overlay (the service registry) may hold leases. A held lease does not expire and can be renewed
-as long as `held` returns True. `expiring` ends the hold, when the overlay is about to revoke the
-leases with its own command.
+as long as `holds_lease` returns True. `mark_expiring` ends the hold, when the overlay is about to
+revoke the leases with its own command.
 
 The heap has one record per lease. A renewal does not touch the heap: when an outdated record
 reaches the top, it is pushed back with the current deadline.
@@ -83,7 +83,7 @@ class Lessor:
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
         """Called with the renewed lease IDs and the time."""
-        self.held: Callable[[int], bool] | None = None
+        self.holds_lease: Callable[[int], bool] | None = None
         """Called when a lease's deadline has passed. The lease stays alive while it returns
         True."""
 
@@ -290,14 +290,14 @@ class Lessor:
         """Returns whether the overlay, or a renewal that arrived in time, keeps a lease alive."""
         if lease_id in self._waiting and lease_id not in self._expiring:
             return True
-        return self.held is not None and self.held(lease_id)
+        return self.holds_lease is not None and self.holds_lease(lease_id)
 
     def _expires_at(self, lease_id: int, now: float) -> float:
         """Returns a lease's deadline, postponed by the longest stall since its last renewal."""
         deadline = self._deadlines[lease_id]
         return deadline + self._stalls.longest_since(deadline - self._ttls[lease_id], now)
 
-    def expiring(self, lease_ids: Iterable[int], now: float) -> None:
+    def mark_expiring(self, lease_ids: Iterable[int], now: float) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
         for lease_id in lease_ids:
             if lease_id in self._deadlines:

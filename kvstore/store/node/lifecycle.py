@@ -141,7 +141,7 @@ class MemberRuntime:
         self._sweep_waiters: list[Callable[[], None]] = []
         self._rpc_handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         # Components that depend on this object, and callbacks set by higher layers.
-        self.space = DiskMonitor(self)
+        self.disk_monitor = DiskMonitor(self)
         self.on_tick: Callable[[], None] = lambda: None
         """Called on every tick."""
         self.join_status: JoinStatusLookup = undecided
@@ -163,7 +163,7 @@ class MemberRuntime:
             expect_writes=host.expect_writes,
             fsync=not config.unsafe_no_fsync,
         )
-        self.calls = PeerRpcClient(
+        self.peer_rpc = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
         self.snapshots = Snapshots(self)
@@ -198,7 +198,7 @@ class MemberRuntime:
             snapshot=start.base,
             entries=start.entries,
             applied=opened.machine.applied_index,
-            filed=start.filed,
+            unloaded=start.unloaded,
         )
         core = MemberCore(
             member_id=opened.member_id,
@@ -226,7 +226,7 @@ class MemberRuntime:
         return core
 
     def _local(self, opened: OpenedMember) -> LocalMember:
-        self.register_rpcs(self.space.rpc_handlers())
+        self.register_rpcs(self.disk_monitor.rpc_handlers())
 
         def unreachable(peer_id: int) -> None:
             self.core.raft.report_unreachable(peer_id)
@@ -237,7 +237,7 @@ class MemberRuntime:
             config=self.config,
             metrics=self.metrics,
             snapshot_dir=opened.files.snapshot_dir,
-            on_messages=lambda arrived: self.loop.receive(self.space.admitted(arrived)),
+            on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
             on_unreachable=unreachable,
             on_snapshot=lambda message, path: self.snapshots.received(message, path),
             prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
@@ -267,7 +267,7 @@ class MemberRuntime:
         self._notify_members_changed = overlay.members_changed
         core.on_leadership = overlay.leadership_changed
         core.lessor.on_renewed = overlay.renewed
-        core.lessor.held = overlay.held
+        core.lessor.holds_lease = overlay.holds_lease
         if core.is_leader:
             overlay.leadership_changed(True)
 
@@ -313,10 +313,10 @@ class MemberRuntime:
         self._peer_history.close()
         self.opened.files.end_bulk()
         if clean and self.core.is_leader:
-            await self.hand_over(self.space.leader_candidates)
+            await self.hand_over(self.disk_monitor.leader_candidates)
         await self.snapshots.stop()
         self.core.close()
-        self.calls.close()
+        self.peer_rpc.close()
         await self.peers.stop()
         if clean:
             await self._drain()
@@ -480,7 +480,7 @@ class MemberRuntime:
         if not self.core.machine.swept:
             self.loop.wake()
 
-    def when_swept(self, done: Callable[[], None]) -> None:
+    def call_after_sweep(self, done: Callable[[], None]) -> None:
         """Calls `done` once all compacted revisions have been removed from the store."""
         self._sweep_waiters.append(done)
         self.loop.background_awaited = True
@@ -562,12 +562,12 @@ class MemberRuntime:
 class _History:
     """The current state machine, adapted for the watch hub."""
 
-    def __init__(self, running: MemberRuntime, opened: OpenedMember) -> None:
-        self._running = running
+    def __init__(self, runtime: MemberRuntime, opened: OpenedMember) -> None:
+        self._runtime = runtime
         self._first = opened.machine
 
     def _machine(self) -> StateMachine:
-        core = getattr(self._running, "core", None)
+        core = getattr(self._runtime, "core", None)
         return self._first if core is None else core.machine
 
     @property

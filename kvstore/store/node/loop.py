@@ -92,8 +92,8 @@ class MemberLoop:
         self._expect_writes = expect_writes
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
-        self._notices = CommitNotifier(self._loop, delegate.send, core.raft.forwarded_index)
-        self._deferred = DeferredSender(self._loop, self._notices.send, self._notices)
+        self._notifier = CommitNotifier(self._loop, delegate.send, core.raft.forwarded_index)
+        self._deferred = DeferredSender(self._loop, self._notifier.send, self._notifier)
         core.applier.on_loop = self._from_thread
         self.on_turn: Callable[[], None] = lambda: None
         """Called in every turn, after Raft has run."""
@@ -135,7 +135,7 @@ class MemberLoop:
         self._running = False
         for timer in self._timers.values():
             timer.cancel()
-        self._notices.close()
+        self._notifier.close()
         self._deferred.close()
         await self._with_disk_timeout(self.disk.close())
 
@@ -175,7 +175,7 @@ class MemberLoop:
         voters = self.core.raft.conf.voters
         if self.core.is_leader:
             self._deferred.received(messages, self.core.term, voters)
-            self._notices.received(messages)
+            self._notifier.received(messages)
         self.core.receive(messages)
         if messages and type(messages[0]) in _WRITE_MESSAGES and messages[0].sender in voters:
             # Learners are excluded, because no write waits for them.
@@ -240,9 +240,9 @@ class MemberLoop:
         if core.recorder is not None:
             core.recorder.applied(core.applier.applied_index)
         if self._late_notices:
-            notices, self._late_notices = self._late_notices, []
-            for notice in notices:
-                self._notices.add(notice)
+            notifier, self._late_notices = self._late_notices, []
+            for notice in notifier:
+                self._notifier.add(notice)
         if core.jobs.busy:
             busy |= core.jobs.step()
         if not core.jobs.paused:
@@ -250,7 +250,7 @@ class MemberLoop:
             busy |= core.hub.pump()
             if core.applier.idle and (self.background_awaited or not core.machine.swept):
                 busy |= self._delegate.background()
-        if core.raft.learners_wait and "learners" not in self._timers:
+        if core.raft.has_lagging_learners and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
         return busy or core.has_work
@@ -258,10 +258,10 @@ class MemberLoop:
     def _replicate_to_learners(self) -> None:
         """Replicates to one group of learners, and reschedules itself until all are up to date."""
         raft = self.core.raft
-        if not raft.learners_wait:
+        if not raft.has_lagging_learners:
             del self._timers["learners"]
             return
-        raft.feed_learners(LEARNERS_PER_ROUND)
+        raft.replicate_to_learners(LEARNERS_PER_ROUND)
         self._timers["learners"] = self._loop.call_later(
             LEARNER_ROUND_INTERVAL_S, self._replicate_to_learners
         )
@@ -302,12 +302,12 @@ class MemberLoop:
     def _send(self, messages: list[Message]) -> None:
         by_peer: defaultdict[int, list[Message]] = defaultdict(list)
         for message in messages:
-            if type(message) is CommitNotice and not self._notices.awaits_commit(message.to):
+            if type(message) is CommitNotice and not self._notifier.awaits_commit(message.to):
                 self._late_notices.append(message)
             else:
                 by_peer[message.to].append(message)
         for peer_id, messages in by_peer.items():
-            self._notices.on_send(peer_id, messages)
+            self._notifier.on_send(peer_id, messages)
             self._deferred.send(peer_id, messages)
 
     def _perform(self, work: Work) -> None:
@@ -401,7 +401,7 @@ class MemberLoop:
         if not self._running:
             return
         self._running = False
-        self._notices.close()
+        self._notifier.close()
         self._deferred.close()
         if isinstance(error, StoreCorruptError):
             kind = StopKind.STORE

@@ -2,8 +2,8 @@
 
 When a process dies, the kernel closes its connections. A follower that has had no connection to the
 leader and no message from it for `Timing.lost_leader_s` therefore gives up on it
-(`RaftNode.give_up_leader`). A false positive is harmless: the other members still have contact with
-the leader and ignore the pre-vote. If the whole host fails, no connections are closed, and the
+(`RaftNode.report_leader_lost`). A false positive is harmless: the other members still have contact
+with the leader and ignore the pre-vote. If the whole host fails, no connections are closed, and the
 election timeout applies.
 """
 
@@ -43,4 +43,4 @@ class LostLeaderDetector:
         elif leader_id != self._missed:
             self._missed, self._missed_since = leader_id, now
         elif now - self._missed_since >= self._timeout_s:
-            raft.give_up_leader()
+            raft.report_leader_lost()

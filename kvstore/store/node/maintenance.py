@@ -96,19 +96,19 @@ class BackgroundTasks:
     """Runs the background tasks of a member."""
 
     def __init__(
-        self, node: _Member, running: MemberRuntime, propagation: MembershipPropagation
+        self, node: _Member, runtime: MemberRuntime, propagation: MembershipPropagation
     ) -> None:
         self._node = node
-        self._running = running
+        self._runtime = runtime
         self._propagation = propagation
         self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
-        self.features = FeatureNegotiator(lambda: node.machine, node.calls, node.submit)
-        self.join_checker = JoinChecker(node, running)
-        self.relay = LearnerRelay(node, running)
+        self.features = FeatureNegotiator(lambda: node.machine, node.peer_rpc, node.write_async)
+        self.join_checker = JoinChecker(node, runtime)
+        self.relay = LearnerRelay(node, runtime)
         self.staleness = LearnerStaleness(node)
-        self.quota = QuotaTracker(running.core, self.alarm_soon)
-        running.join_status = self.join_checker.join_status
-        running.on_tick = self.check_quota
+        self.quota = QuotaTracker(runtime.core, self.alarm_soon)
+        runtime.join_status = self.join_checker.join_status
+        runtime.on_tick = self.check_quota
         self._tasks: list[asyncio.Task[None]] = []
         self._alarm_task: asyncio.Task[None] | None = None
         """The task that is raising an alarm, if any."""
@@ -127,7 +127,7 @@ class BackgroundTasks:
         self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
-        self._spawn(self._running.space.watch, "disk")
+        self._spawn(self._runtime.disk_monitor.watch, "disk")
         self._spawn(self.relay.run, "learner relay")
         self._spawn(self._decide_features, "features")
         if config.lease_checkpoints:
@@ -199,7 +199,7 @@ class BackgroundTasks:
             retrying = True
             try:
                 async with asyncio.timeout(timeout_s):
-                    await node.submit(CommandKind.MEMBER_ATTRIBUTES, payload)
+                    await node.write_async(CommandKind.MEMBER_ATTRIBUTES, payload)
             except TimeoutError:
                 timeout_s *= 2
             except EtcdError as error:
@@ -214,7 +214,7 @@ class BackgroundTasks:
         node = self._node
         while True:
             if node.is_leader and node.machine.cluster_version != CLUSTER_VERSION:
-                await node.submit(CommandKind.CLUSTER_VERSION, CLUSTER_VERSION.encode())
+                await node.write_async(CommandKind.CLUSTER_VERSION, CLUSTER_VERSION.encode())
             await asyncio.sleep(VERSION_CHECK_S if node.machine.cluster_version else 0.1)
 
     async def _decide_features(self) -> None:
@@ -259,7 +259,7 @@ class BackgroundTasks:
             return
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
-            await self._node.submit(CommandKind.COMPACT, request.SerializeToString(), MEMBER)
+            await self._node.write_async(CommandKind.COMPACT, request.SerializeToString(), MEMBER)
         except EtcdError as error:
             detach(error)
             if error != COMPACTED:
@@ -318,7 +318,7 @@ class BackgroundTasks:
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm
         )
-        await node.submit(CommandKind.ALARM, request.SerializeToString(), MEMBER)
+        await node.write_async(CommandKind.ALARM, request.SerializeToString(), MEMBER)
 
     # ---- corruption check ------------------------------------------------------------------
 
@@ -342,4 +342,4 @@ class BackgroundTasks:
             healthy = self.corruption_checker.healthy_members
             if healthy and self._node.is_leader:
                 _LOG.warning("this member's data is corrupt; transferring leadership")
-                await self._running.hand_over(healthy & set(self._running.core.raft.conf.voters))
+                await self._runtime.hand_over(healthy & set(self._runtime.core.raft.conf.voters))

@@ -356,7 +356,7 @@ class MemberCore:
         which outlasts the renewal confirmed here.
         """
         is_recent = self.rounds.confirmed_within(self._confirmed_s, now)
-        return is_recent and not self.raft.offered and self._has_applied_all()
+        return is_recent and not self.raft.sent_timeout_now and self._has_applied_all()
 
     def _has_applied_all(self) -> bool:
         """Returns whether all committed entries are applied, including those of earlier terms."""

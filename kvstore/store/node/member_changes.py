@@ -55,13 +55,13 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 class MemberChanges:
     """The membership operations of the Cluster service."""
 
-    def __init__(self, node: _Member, running: MemberRuntime) -> None:
+    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
         self._node = node
-        self._core = running.core
-        self._loop = running.loop
-        self._peers = running.peers
-        self._transfer = running.transfer
-        self.propagation = MembershipPropagation(node, running)
+        self._core = runtime.core
+        self._loop = runtime.loop
+        self._peers = runtime.peers
+        self._transfer = runtime.transfer
+        self.propagation = MembershipPropagation(node, runtime)
 
     async def _validate(self, check: Callable[[MembershipValidator], None]) -> None:
         """Raises EtcdError if `check` rejects a change.
@@ -142,7 +142,7 @@ class MemberChanges:
             lambda validator: validator.promote(member_id, ready=lambda _learner: True)
         )
         try:
-            await node.calls.call_leader(PROMOTE, member_id)
+            await node.peer_rpc.call_leader(PROMOTE, member_id)
         except EtcdError as error:
             if error.outcome_known:
                 raise

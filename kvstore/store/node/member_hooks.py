@@ -31,5 +31,5 @@ class Overlay(Protocol):
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:
         """Called on the leader when leases are renewed at lease time `now`."""
 
-    def held(self, lease_id: int) -> bool:
+    def holds_lease(self, lease_id: int) -> bool:
         """Returns whether to keep a lease alive and renewable past its deadline. Leader only."""

@@ -42,9 +42,9 @@ class _Member(ClusterMember, StateReader, Protocol):
 class MembershipPropagation:
     """Exchanges the status of membership changes with the other members."""
 
-    def __init__(self, node: _Member, running: MemberRuntime) -> None:
+    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
         self._node = node
-        self._running = running
+        self._runtime = runtime
 
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
@@ -53,7 +53,7 @@ class MembershipPropagation:
             last = integers_of(request)
             if len(last) != 2:
                 raise MALFORMED_REQUEST
-            return list(self._running.core.raft.committed_within(*last))
+            return list(self._runtime.core.raft.committed_within(*last))
 
         return {_COMMITTED: committed}
 
@@ -65,16 +65,16 @@ class MembershipPropagation:
         Members that never started are not counted. At the deadline this returns anyway: the change
         is committed, just less robust against a leader failure.
         """
-        node, running = self._node, self._running
+        node, runtime = self._node, self._runtime
         while node.clock() < deadline:
             voters = [m for m in _voters(node.machine.members) if m.name]
-            connected = [m for m in voters if running.peers.active_since(m.id) is not None]
+            connected = [m for m in voters if runtime.peers.active_since(m.id) is not None]
             views = await self._fetch_views(connected)
             expected = _vote_of(member_id, node.machine.members)
             confirmations = sum(
                 view is not None and _vote_of(member_id, view) == expected for view in views
             )
-            if _vote_of(member_id, running.durable_members()) == expected:
+            if _vote_of(member_id, runtime.durable_members()) == expected:
                 # This member counts only if it is still a voter.
                 confirmations += any(m.id == node.member_id for m in voters)
                 if confirmations > len(voters) // 2:
@@ -88,8 +88,8 @@ class MembershipPropagation:
         async def fetch(member: Member) -> Members | None:
             for url in member.peer_urls:
                 with contextlib.suppress(OSError, EOFError, TimeoutError):
-                    fetching = self._running.network.fetch_cluster(url)
-                    cluster = await asyncio.wait_for(fetching, self._running.timing.election_s)
+                    fetching = self._runtime.network.fetch_cluster(url)
+                    cluster = await asyncio.wait_for(fetching, self._runtime.timing.election_s)
                     if cluster.cluster_id == self._node.cluster_id:
                         return {each.id: each for each in cluster.members}
             return None
@@ -106,20 +106,20 @@ class MembershipPropagation:
         does not list it, because a single peer may lag behind the entry that added this member or
         may have been forced into a cluster of its own.
         """
-        node, running = self._node, self._running
+        node, runtime = self._node, self._runtime
         leaderless_rounds = rounds = 0
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(running.removal_notified.wait(), running.timing.election_s)
+                await asyncio.wait_for(runtime.removal_notified.wait(), runtime.timing.election_s)
             leaderless_rounds = 0 if node.leader_id else leaderless_rounds + 1
-            notified, removed = running.removal_notified.is_set(), self._removed
-            running.removal_notified.clear()
+            notified, removed = runtime.removal_notified.is_set(), self._removed
+            runtime.removal_notified.clear()
             if removed or (
                 node.joined and (notified or leaderless_rounds >= REMOVAL_CHECK_ELECTIONS)
             ):
                 leaderless_rounds = 0
                 if await self._majority_excludes_self():
-                    running.retire(immediately=not removed)
+                    runtime.retire(immediately=not removed)
                     return
             rounds += removed
             if removed and rounds % _REMINDER_ROUNDS == REMOVAL_CHECK_ELECTIONS:
@@ -160,18 +160,18 @@ class MembershipPropagation:
 
     async def resolve_without_leader(self) -> None:
         """While there is no leader, queries peers about whether a pending change is committed."""
-        node, running = self._node, self._running
+        node, runtime = self._node, self._runtime
         while True:
-            await asyncio.sleep(running.timing.election_s)
-            raft = running.core.raft
+            await asyncio.sleep(runtime.timing.election_s)
+            raft = runtime.core.raft
             for member_id in node.remote_members:
                 if node.leader_id or not raft.conf_in_doubt:
                     break
                 last = raft.last_index
                 try:
                     request = [last, raft.term_at(last) or 0]
-                    response = await node.calls.call(
-                        member_id, _COMMITTED, request, running.timing.election_s
+                    response = await node.peer_rpc.call(
+                        member_id, _COMMITTED, request, runtime.timing.election_s
                     )
                     if len(integers_of(response)) != 2:
                         raise MALFORMED_RESPONSE
@@ -179,7 +179,7 @@ class MembershipPropagation:
                     detach(error)
                     continue
                 raft.learn_commit(*response)
-                running.loop.wake()
+                runtime.loop.wake()
 
 
 def _vote_of(member_id: int, members: Members) -> bool | None:

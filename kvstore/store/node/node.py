@@ -1,9 +1,7 @@
 """`Node`, the interface of a running member to the API front ends.
 
-It is a facade over the core and the loop, with one call per kind of request. Frequent operations
-take a callback (`done(value, error)`, called exactly once on the loop), which avoids a task and a
-future; infrequent ones are coroutines. All methods must be called on the event loop that ran
-`start`.
+It is a facade over the core and the loop, with one call per kind of request. All methods must be
+called on the event loop that ran `start`.
 
 Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
 fail as they do in etcd.
@@ -58,16 +56,22 @@ from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.watch.hub import WatchHub
 
-__all__ = ("CommandKind", "Node", "ElectionRetry", "LargeResponses")
+__all__ = ("CommandKind", "ElectionRetry", "LargeResponses", "Node")
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
 class Node:
-    """A cluster member. It can be started only once."""
+    """A cluster member. It can be started only once.
 
-    running: MemberRuntime  # set by `start`
+    Frequent operations take a callback (`done(value, error)`, called exactly once on the loop),
+    which avoids a task and a future; infrequent ones are coroutines. If an operation has both
+    forms, `x` takes the callback and `x_async` is the coroutine, which returns the value or raises
+    the error: `write` and `write_async`. The registry follows the same rule.
+    """
+
+    runtime: MemberRuntime  # set by `start`
 
     def __init__(
         self,
@@ -91,7 +95,7 @@ class Node:
         self._stop_reason: asyncio.Future[StopReason] | None = None
         self._stopped = False
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
-        self._large_responses = LargeResponses(lambda: self.running.response_worker)
+        self._large_responses = LargeResponses(lambda: self.runtime.response_worker)
         self._keys = KeyCount(lambda: self.machine, self.range)
         self.users = Users(self, lambda name: self.background_tasks.features.demand(name))
 
@@ -102,10 +106,10 @@ class Node:
 
         A failed or canceled start cleans up after itself.
         """
-        assert not hasattr(self, "running"), "a node can be started only once"
+        assert not hasattr(self, "runtime"), "a node can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
         report_waiting = partial(setattr, self, "waits_for")
-        running = self.running = await launch(
+        runtime = self.runtime = await launch(
             self.config,
             self.metrics,
             self.header,
@@ -114,15 +118,17 @@ class Node:
             self._fail,
             report_waiting,
         )
-        self.cluster_id, self.member_id = running.cluster_id, running.member_id
-        core, loop = running.core, running.loop
+        self.cluster_id, self.member_id = runtime.cluster_id, runtime.member_id
+        core, loop = runtime.core, runtime.loop
         self.start_revision = core.applier.machine.revision
         self.request_timeout_s = core.timing.request_s
-        self._leases = LeaseCalls(self, core, loop, running.calls, running.space)
-        self.renewals = PendingRenewals(running.calls, self._leases, self.users)
-        self._changes = MemberChanges(self, running)
-        self._hashes = HistoryHashes(running.calls, self.reading, lambda: self.connected_members)
-        self.background_tasks = BackgroundTasks(self, running, self._changes.propagation)
+        self._leases = LeaseCalls(self, core, loop, runtime.peer_rpc, runtime.disk_monitor)
+        self.renewals = PendingRenewals(runtime.peer_rpc, self._leases, self.users)
+        self._changes = MemberChanges(self, runtime)
+        self._hashes = HistoryHashes(
+            runtime.peer_rpc, self.read_async, lambda: self.connected_members
+        )
+        self.background_tasks = BackgroundTasks(self, runtime, self._changes.propagation)
         for part in (
             self._leases,
             self.renewals,
@@ -130,14 +136,14 @@ class Node:
             self._hashes,
             self.background_tasks,
         ):
-            running.register_rpcs(part.rpc_handlers())
+            runtime.register_rpcs(part.rpc_handlers())
         try:
-            await running.start()
+            await runtime.start()
             self.background_tasks.start()
         except BaseException as error:
             self._stopped = True
             await self.background_tasks.stop()
-            await running.stop(clean=True)
+            await runtime.stop(clean=True)
             if not isinstance(error, OSError):
                 raise
             urls = ", ".join(self.config.listen_peer_urls)
@@ -145,7 +151,7 @@ class Node:
 
     async def stop(self) -> None:
         """Transfers leadership, fails pending requests and closes the files. Idempotent."""
-        if not hasattr(self, "running") or self._stopped:
+        if not hasattr(self, "runtime") or self._stopped:
             return
         self._stopped = True
         reason = StopReason(StopKind.REQUESTED, "shutdown requested")
@@ -154,13 +160,13 @@ class Node:
         clean = not stop_reason.done() or not stop_reason.result().fatal
         self.renewals.close()
         await self.background_tasks.stop()
-        await self.running.stop(clean=clean)
+        await self.runtime.stop(clean=clean)
         if not stop_reason.done():
             stop_reason.set_result(reason)
 
     def reject_leaderless_writes(self) -> None:
         """Rejects the writes that are waiting for a leader, ahead of a shutdown."""
-        self.running.core.reject_leaderless_writes()
+        self.runtime.core.reject_leaderless_writes()
 
     async def wait_stopped(self) -> StopReason:
         """Waits until the member has stopped or must stop. The caller must then call `stop`."""
@@ -177,30 +183,30 @@ class Node:
     @property
     def machine(self) -> StateMachine:
         """The state machine as of the last commit."""
-        return self.running.core.applier.machine
+        return self.runtime.core.applier.machine
 
     @property
     def watches(self) -> WatchHub:
-        return self.running.core.hub
+        return self.runtime.core.hub
 
     @property
-    def calls(self) -> PeerRpcClient:
+    def peer_rpc(self) -> PeerRpcClient:
         """The client for RPCs to other members."""
-        return self.running.calls
+        return self.runtime.peer_rpc
 
     @property
     def term(self) -> int:
-        return self.running.core.term
+        return self.runtime.core.term
 
     @property
     def leader_id(self) -> int:
         """The leader's ID, or 0 if it is unknown."""
-        return self.running.core.leader_id
+        return self.runtime.core.leader_id
 
     @property
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
-        return self.running.core.is_leader
+        return self.runtime.core.is_leader
 
     @property
     def is_learner(self) -> bool:
@@ -210,13 +216,13 @@ class Node:
     @property
     def fenced(self) -> bool:
         """Whether this member is fenced because its disk is full or stalled."""
-        return self.running.space.fenced
+        return self.runtime.disk_monitor.fenced
 
     @property
     def fenced_error(self) -> EtcdError | None:
         """The error for clients while this member is fenced, or None."""
-        space = self.running.space
-        return space.problem if space.fenced else None
+        disk_monitor = self.runtime.disk_monitor
+        return disk_monitor.problem if disk_monitor.fenced else None
 
     @property
     def joined(self) -> bool:
@@ -228,7 +234,7 @@ class Node:
 
     @property
     def revision(self) -> int:
-        return self.running.core.applier.machine.revision
+        return self.runtime.core.applier.machine.revision
 
     @property
     def compact_revision(self) -> int:
@@ -246,18 +252,18 @@ class Node:
 
     @property
     def apply_durations(self) -> FastHistogram:
-        return self.running.core.applier.durations
+        return self.runtime.core.applier.durations
 
     @property
     def disk_problem(self) -> str:
         """The message of the current disk error, or ""."""
-        problem = self.running.space.problem
+        problem = self.runtime.disk_monitor.problem
         return "" if problem is None else problem.message
 
     @property
     def pending_proposals(self) -> int:
         """The number of local proposals that have not been applied yet."""
-        return len(self.running.core.proposals)
+        return len(self.runtime.core.proposals)
 
     @property
     def remote_members(self) -> list[int]:
@@ -267,7 +273,7 @@ class Node:
     @property
     def connected_members(self) -> list[int]:
         """The IDs of the other members that are connected."""
-        return self.running.connected_members
+        return self.runtime.connected_members
 
     @property
     def stopped(self) -> bool:
@@ -281,11 +287,11 @@ class Node:
 
     def clock(self) -> float:
         """Returns the member's monotonic time in seconds."""
-        return self.running.core.clock()
+        return self.runtime.core.clock()
 
     def longest_stall_s(self, since: float, now: float) -> float:
         """Returns this leader's longest stall between two `clock` times (see `lease_stalls`)."""
-        return self.running.core.stalls.longest_since(since, now)
+        return self.runtime.core.stalls.longest_since(since, now)
 
     def wall_ms(self) -> int:
         """Returns Unix time in milliseconds. For display only, never for deadlines."""
@@ -293,7 +299,7 @@ class Node:
 
     def header(self, revision: int) -> bytes:
         """Returns the encoded `header` field of a response. A revision of 0 is omitted."""
-        term = self.running.core.term
+        term = self.runtime.core.term
         cached = self._header
         if cached[0] == revision and cached[1] == term:
             return cached[2]
@@ -315,18 +321,18 @@ class Node:
         `principal` is the requesting principal. None means an anonymous client, which has almost no
         permissions once authentication is enabled.
         """
-        running = self.running
-        if running.space.write_error is not None:
-            done(None, running.space.write_error)
+        runtime = self.runtime
+        if runtime.disk_monitor.write_error is not None:
+            done(None, runtime.disk_monitor.write_error)
             return
         if kind == CommandKind.COMPACT:
             payload = self._hashes.compaction(payload)
         elif kind == CommandKind.LEASE_GRANT:
             payload = with_final_ttl(payload, self.machine.config.min_lease_ttl_s)
-        running.core.write(kind, payload, done, principal)
-        running.loop.wrote()
+        runtime.core.write(kind, payload, done, principal)
+        runtime.loop.wrote()
 
-    async def submit(
+    async def write_async(
         self, kind: int, payload: bytes, principal: Principal | None = None
     ) -> ApplyResult:
         """Like `write`, but returns the result or raises the error."""
@@ -337,14 +343,14 @@ class Node:
     ) -> None:
         """Reads a range. The read is linearizable unless `request.serializable` is set."""
 
-        def reading(view: StateView) -> Job[ReadResult]:
+        def job(view: StateView) -> Job[ReadResult]:
             if caller is not None and view.auth.enabled:
                 view.permit_range(caller.principal, request)
             result = yield from view.range(request)
             return ReadResult(view.revision, result.body)
 
         self.read(
-            reading,
+            job,
             done,
             linearizable=not request.serializable,
             caller=caller,
@@ -356,7 +362,7 @@ class Node:
     ) -> None:
         """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
 
-        def reading(view: StateView) -> Job[tuple[int, list[bytes]]]:
+        def job(view: StateView) -> Job[tuple[int, list[bytes]]]:
             if caller is not None and view.auth.enabled:
                 view.permit_range(caller.principal, request)
             result = yield from view.range(request)
@@ -375,7 +381,7 @@ class Node:
                 self._large_responses.join(parts, size, done)
 
         self.read(
-            reading,
+            job,
             assemble,
             linearizable=not request.serializable,
             caller=caller,
@@ -392,13 +398,13 @@ class Node:
     ) -> None:
         """Runs a read-only transaction."""
 
-        def reading(view: StateView) -> Job[ReadResult]:
+        def job(view: StateView) -> Job[ReadResult]:
             if caller is not None and view.auth.enabled:
                 yield from view.permit_txn(caller.principal, request)
             body = yield from view.read_txn(request)
             return ReadResult(view.revision, body)
 
-        self.read(reading, done, linearizable=not serializable, caller=caller, retry=caller is None)
+        self.read(job, done, linearizable=not serializable, caller=caller, retry=caller is None)
 
     def read(
         self,
@@ -418,8 +424,8 @@ class Node:
             )
             ElectionRetry(send, done, self.request_timeout_s).start()
             return
-        running = self.running
-        if linearizable and running.space.fenced:
+        runtime = self.runtime
+        if linearizable and runtime.disk_monitor.fenced:
             done(None, self.fenced_error)
             return
         read = Read(start, done, caller, short)
@@ -428,8 +434,8 @@ class Node:
         self._queue_read(read, linearizable)
 
     def _queue_read(self, read: Read, linearizable: bool) -> None:
-        self.running.core.read(read, linearizable=linearizable)
-        self.running.loop.wake()
+        self.runtime.core.read(read, linearizable=linearizable)
+        self.runtime.loop.wake()
 
     def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
         """Completes a local read, or runs it again after catching up if it was denied."""
@@ -438,7 +444,7 @@ class Node:
         else:
             self.users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
 
-    async def reading(
+    async def read_async(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T:
         """Like `read`, but returns the result or raises the error."""
@@ -458,8 +464,8 @@ class Node:
             raise fenced_error
 
         def confirm(done: Done[None]) -> None:
-            self.running.core.confirm(lambda error: done(None, error))
-            self.running.loop.wake()
+            self.runtime.core.confirm(lambda error: done(None, error))
+            self.runtime.loop.wake()
 
         await awaited(lambda done: ElectionRetry(confirm, done, self.request_timeout_s).start())
 
@@ -469,14 +475,14 @@ class Node:
 
         Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
-        if self.running.space.low_on_space:
+        if self.runtime.disk_monitor.low_on_space:
             raise errors.DISK_SPACE_LOW
         if not self.machine.over_quota(cost_bytes):
             return False
         self.background_tasks.alarm_soon(rpc_pb2.NOSPACE)
         return True
 
-    def batch(
+    def write_batch(
         self,
         items: Sequence[BatchItem],
         done: Done[BatchResult],
@@ -496,7 +502,7 @@ class Node:
             done(None, errors.REQUEST_TOO_LARGE)
             return
         cost = batch_cost(items)
-        if cost and self.running.space.low_on_space:
+        if cost and self.runtime.disk_monitor.low_on_space:
             done(None, errors.DISK_SPACE_LOW)
             return
         if cost and self.over_quota(cost):
@@ -506,12 +512,12 @@ class Node:
         payload = batch_payload(self.wall_ms(), if_term, items, final_ttls=True)
         self.write(CommandKind.BATCH, payload, converted(decode_batch_result, done), principal)
 
-    async def submit_batch(
+    async def write_batch_async(
         self, items: Sequence[BatchItem], *, if_term: int = 0, principal: Principal | None = MEMBER
     ) -> BatchResult:
-        """Like `batch`, but returns the result or raises the error."""
+        """Like `write_batch`, but returns the result or raises the error."""
         return await awaited(
-            lambda done: self.batch(items, done, if_term=if_term, principal=principal)
+            lambda done: self.write_batch(items, done, if_term=if_term, principal=principal)
         )
 
     def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
@@ -520,17 +526,17 @@ class Node:
         `flush_responses` must flush pending responses immediately. The put is applied before any
         other request is processed, so clients cannot observe the difference.
         """
-        self.running.core.applier.flush_responses = flush_responses
+        self.runtime.core.applier.flush_responses = flush_responses
 
     # ---- extensions ------------------------------------------------------------------------
 
     def attach_overlay(self, overlay: Overlay) -> None:
         """Subscribes `overlay` to this member's events. There can be only one overlay."""
-        self.running.attach_overlay(overlay)
+        self.runtime.attach_overlay(overlay)
 
     def register_rpc(self, method: str, handler: Handler) -> None:
-        """Registers the handler of a peer RPC, which other members call with `calls.ask`."""
-        self.running.register_rpc(method, handler)
+        """Registers the handler of a peer RPC, which other members call with `peer_rpc.call`."""
+        self.runtime.register_rpc(method, handler)
 
     # ---- leases ----------------------------------------------------------------------------
 
@@ -560,10 +566,10 @@ class Node:
         """Renews up to MAX_RENEWALS_PER_CALL leases (see `LeaseCalls.renew`)."""
         self._leases.renew(lease_ids, done, permitted, wait)
 
-    def expiring(self, lease_ids: Sequence[int]) -> None:
+    def mark_expiring(self, lease_ids: Sequence[int]) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
-        core = self.running.core
-        core.lessor.expiring(lease_ids, core.clock())
+        core = self.runtime.core
+        core.lessor.mark_expiring(lease_ids, core.clock())
 
     async def lease_time_to_live(self, lease_id: int, keys: bool) -> LeaseTimes:
         """Returns a lease's TTLs according to the leader. `ttl` is -1 if it does not exist."""
@@ -610,23 +616,23 @@ class Node:
 
     async def hash(self) -> int:
         """Returns a hash of this member's entire state."""
-        return await self.reading(StateView.hash, linearizable=False)
+        return await self.read_async(StateView.hash, linearizable=False)
 
     async def defragment(self) -> None:
         """Rewrites the store file without its free pages. Applies are paused meanwhile."""
-        await self.running.swaps.defragment()
+        await self.runtime.swaps.defragment()
 
-    def when_swept(self, done: Callable[[], None]) -> None:
+    def call_after_sweep(self, done: Callable[[], None]) -> None:
         """Calls `done` once all compacted revisions have been removed from the local store."""
-        self.running.when_swept(done)
+        self.runtime.call_after_sweep(done)
 
     def backup(self, chunk: int, pack: Pack[T], warn: Warn | None = None) -> AsyncIterator[T]:
         """Streams a snapshot file as messages that `pack` builds from its chunks in a thread."""
-        return self.running.backups.messages(chunk, pack, warn)
+        return self.runtime.backups.messages(chunk, pack, warn)
 
     def free_disk_bytes(self) -> int:
         """Returns the last measured free space on this member's fullest disk."""
-        return self.running.space.free_bytes
+        return self.runtime.disk_monitor.free_bytes
 
 
 # ---- election retries ---------------------------------------------------------------------------

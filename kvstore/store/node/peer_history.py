@@ -47,21 +47,21 @@ class PeerHistoryCheck:
     """Decides whether a peer that is not in this member's state may connect."""
 
     def __init__(
-        self, running: _Runtime, marker: ConflictMarker, fail: Callable[[StopReason], None]
+        self, runtime: _Runtime, marker: ConflictMarker, fail: Callable[[StopReason], None]
     ) -> None:
-        self._running = running
+        self._runtime = runtime
         self._marker = marker
         self._fail = fail
         self._loop = asyncio.get_running_loop()
-        self._is_first_member = cluster_id_of([running.member_id]) == running.cluster_id
-        self._last_index_at_start = running.core.raft.last_index
+        self._is_first_member = cluster_id_of([runtime.member_id]) == runtime.cluster_id
+        self._last_index_at_start = runtime.core.raft.last_index
         self._verified: dict[int, None] = {}
         self._checks: dict[int, asyncio.Task[None]] = {}
         self._closed = False
 
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
         """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
-        machine = self._running.core.machine
+        machine = self._runtime.core.machine
         is_known = sender_id in machine.members or sender_id in self._verified
         if is_known or not (self._is_first_member or machine.removed_members):
             return True
@@ -79,20 +79,20 @@ class PeerHistoryCheck:
 
     def _other_ids(self) -> set[int]:
         """Returns the IDs of all other current and removed members."""
-        machine = self._running.core.machine
-        return {*machine.members, *machine.removed_members} - {self._running.member_id}
+        machine = self._runtime.core.machine
+        return {*machine.members, *machine.removed_members} - {self._runtime.member_id}
 
     async def _try_check(self, sender_id: int, urls: Sequence[str]) -> None:
         with suppress(ConnectionError):
             await self._check(sender_id, urls)
 
     async def _check(self, sender_id: int, urls: Sequence[str]) -> None:
-        running = self._running
+        runtime = self._runtime
         # While the log is being replayed, the lack of a witness proves nothing.
-        replayed = running.core.machine.applied_index >= self._last_index_at_start
+        replayed = runtime.core.machine.applied_index >= self._last_index_at_start
         known_ids = self._other_ids()
-        witnesses = {*running.core.raft.conf.voters, running.member_id}
-        cluster = await fetch_from_peer(running.network, urls, running.cluster_id, MEMBERS_QUERY)
+        witnesses = {*runtime.core.raft.conf.voters, runtime.member_id}
+        cluster = await fetch_from_peer(runtime.network, urls, runtime.cluster_id, MEMBERS_QUERY)
         if cluster is None or all(member.id != sender_id for member in cluster.members):
             return
         listed = {member.id for member in cluster.members}
@@ -117,21 +117,21 @@ class PeerHistoryCheck:
         Raises ConnectionError if it does not respond.
         """
         reply = await fetch_from_peer(
-            self._running.network, urls, self._running.cluster_id, member_id
+            self._runtime.network, urls, self._runtime.cluster_id, member_id
         )
         if reply is None:
             raise ConnectionError
         return None if reply.join_status is None else reply.join_status.state is JoinState.REMOVED
 
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:
-        running = self._running
-        if all(member.id != running.member_id for member in other.members):
+        runtime = self._runtime
+        if all(member.id != runtime.member_id for member in other.members):
             return  # The other cluster has removed this ID and will stop dialing shortly.
         await self._marker.write()
         message = (
-            f"member {running.member_id:x} has run in this cluster before with different data: "
+            f"member {runtime.member_id:x} has run in this cluster before with different data: "
             f"member {sender_id:x} at {', '.join(urls)} has the same cluster ID but a different "
-            f"history. Writes that this member accepted exist only in {running.config.data_dir} "
+            f"history. Writes that this member accepted exist only in {runtime.config.data_dir} "
             "and on members added through it; keep a copy if you need them. "
             f"{self._marker.remedy(other.members)}"
         )

@@ -53,8 +53,8 @@ class _Renewal:
 class PendingRenewals:
     """The renewals pending on this member, and the leader's handler for them."""
 
-    def __init__(self, calls: PeerRpcClient, leases: LeaseCalls, users: Users) -> None:
-        self._calls = calls
+    def __init__(self, peer_rpc: PeerRpcClient, leases: LeaseCalls, users: Users) -> None:
+        self._peer_rpc = peer_rpc
         self._leases = leases
         self._users = users
         self._batcher = RenewalBatcher(leases, users)
@@ -120,7 +120,7 @@ class PendingRenewals:
         for start in range(0, len(lease_ids), MAX_RENEWALS_PER_CALL):
             chunk = lease_ids[start : start + MAX_RENEWALS_PER_CALL]
             try:
-                await self._calls.call_leader(_METHOD, [identity, chunk])
+                await self._peer_rpc.call_leader(_METHOD, [identity, chunk])
             except EtcdError as error:
                 detach(error)
                 _LOG.debug("the leader did not renew %d pending leases: %s", len(chunk), error)

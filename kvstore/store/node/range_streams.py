@@ -94,4 +94,4 @@ async def _page(
         result = yield from view.range(frozen)
         return _Page(view.revision, result)
 
-    return await node.reading(reading, linearizable=linearizable, caller=caller)
+    return await node.read_async(reading, linearizable=linearizable, caller=caller)

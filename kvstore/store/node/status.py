@@ -32,7 +32,7 @@ class _Member(Protocol):
 
     config: NodeConfig
     member_id: int
-    running: MemberRuntime
+    runtime: MemberRuntime
 
     @property
     def is_learner(self) -> bool: ...
@@ -42,10 +42,10 @@ class _Member(Protocol):
 
 def status_of(node: _Member) -> NodeStatus:
     """Returns the status of a running member, including any errors."""
-    core = node.running.core
-    sizes = node.running.opened.files.store_sizes()
+    core = node.runtime.core
+    sizes = node.runtime.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
-    if (disk_error := node.running.space.problem) is not None:
+    if (disk_error := node.runtime.disk_monitor.problem) is not None:
         problems = [disk_error.message]
     for member_id, alarm in node.alarms():
         problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
@@ -66,7 +66,7 @@ def status_of(node: _Member) -> NodeStatus:
 
 def raft_status(node: _Member) -> dict[str, Any]:
     """Returns the Raft status with etcd's field names."""
-    core = node.running.core
+    core = node.runtime.core
     raft = core.raft
     return {
         "id": f"{node.member_id:x}",

@@ -42,15 +42,15 @@ from kvstore.store.statemachine.limits import SLICE_VALUES
 __all__ = (
     "MEMBER",
     "ROOT",
-    "Principal",
-    "AuthState",
     "AuthChange",
+    "AuthMethod",
+    "AuthState",
     "Login",
     "Permission",
-    "AuthMethod",
-    "UserPermissions",
+    "Principal",
     "Token",
     "User",
+    "UserPermissions",
     "Users",
     "is_denied",
     "normalize_hash",
@@ -66,7 +66,7 @@ _READ_ATTEMPTS: Final = 3
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that user management uses."""
 
-    running: MemberRuntime
+    runtime: MemberRuntime
 
     def read(
         self,
@@ -125,16 +125,16 @@ class Users:
     @property
     def applied_index(self) -> int:
         """The index of the last locally applied entry."""
-        return self._node.running.core.applier.applied_index
+        return self._node.runtime.core.applier.applied_index
 
     @property
     def last_index(self) -> int:
         """The index of the last entry in the local log."""
-        return self._node.running.core.raft.last_index
+        return self._node.runtime.core.raft.last_index
 
     def subscribe(self, callback: Callable[[AuthState, Sequence[Login]], None]) -> None:
         """Calls `callback` for each change and login, before any client gets a response."""
-        self._node.running.core.applier.on_auth = callback
+        self._node.runtime.core.applier.on_auth = callback
 
     async def change(self, change: AuthChange, request: bytes, principal: Principal | None) -> int:
         """Applies an authentication change, and returns the store revision, which is unaffected.
@@ -151,14 +151,14 @@ class Users:
             if apply_change(self.state, payload) is self.state:
                 return node.revision
             await self._enable_feature(AUTH)
-        return (await node.submit(CommandKind.AUTH_CHANGE, payload, principal)).revision
+        return (await node.write_async(CommandKind.AUTH_CHANGE, payload, principal)).revision
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:
         """Records a login whose password was verified at revision `at`. Returns the entry's index.
 
         Raises AUTH_OLD_REVISION if the password has changed since.
         """
-        result = await self._node.submit(CommandKind.LOGIN, login_payload(user, digest, at))
+        result = await self._node.write_async(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
 
     def permissions(
@@ -216,7 +216,7 @@ class Users:
         """Raises EtcdError unless the client may read (or write) all keys attached to the
         leases."""
         check = partial(_check_leases, principal, lease_ids, writing)
-        await self._node.reading(check, linearizable=True)
+        await self._node.read_async(check, linearizable=True)
 
     def check_renewals(self, renewals: _Renewals, done: Done[list[EtcdError | None]]) -> None:
         """Passes the reason for denying each renewal, or None, to `done`. Linearizable."""
@@ -225,7 +225,7 @@ class Users:
     async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:
         """Returns the leases for which the client may write all attached keys. Linearizable."""
         renewals = [(principal, lease_id) for lease_id in lease_ids]
-        denials = await self._node.reading(partial(_denials, renewals), linearizable=True)
+        denials = await self._node.read_async(partial(_denials, renewals), linearizable=True)
         return [each for each, denial in zip(lease_ids, denials, strict=True) if denial is None]
 
     # ---- catching up -----------------------------------------------------------------------

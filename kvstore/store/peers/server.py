@@ -249,7 +249,7 @@ class InboundConnection(_AcceptedConnection):
         self._reception: SnapshotReception | None = None
         self._calls: set[asyncio.Task[None]] = set()
         self._received_bytes: FastCounter | None = None
-        self._reports: Acknowledger | None = None
+        self._acknowledger: Acknowledger | None = None
 
     # ---- the connection --------------------------------------------------------------------
 
@@ -257,8 +257,8 @@ class InboundConnection(_AcceptedConnection):
         super().data_received(data)
         if self._received_bytes is not None:
             self._received_bytes.value += len(data)
-        if self._reports is not None:
-            self._reports.on_received(len(data))
+        if self._acknowledger is not None:
+            self._acknowledger.on_received(len(data))
         if self._reception is not None:
             self._reception.on_data()
 
@@ -280,7 +280,7 @@ class InboundConnection(_AcceptedConnection):
 
     def ended(self, reason: str) -> None:
         super().ended(reason)
-        self._reports = None  # breaks a reference cycle
+        self._acknowledger = None  # breaks a reference cycle
         for task in self._calls:
             task.cancel()
         if self._reception is not None:
@@ -339,7 +339,7 @@ class InboundConnection(_AcceptedConnection):
         self.hello = hello
         self._received_bytes = self._local.metrics.peer_received_bytes.labels(f"{hello.sender:x}")
         if hello.purpose != Purpose.PEER:
-            self._reports = Acknowledger(self.write)
+            self._acknowledger = Acknowledger(self.write)
         if hello.purpose == Purpose.SNAPSHOT:
             self.set_frame_limit(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
             self._reception = self._peers.receive_snapshot(self, hello)

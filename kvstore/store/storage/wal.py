@@ -41,9 +41,9 @@ from kvstore.store.storage.wal_reader import LogReader
 from kvstore.store.storage.wal_scan import TornTail, WalIdentity, scan_log
 from kvstore.store.storage.wal_writer import SegmentWriter
 from raft.terms import Terms
-from raft.types import EMPTY_HARD_STATE, Entry, Filed, HardState
+from raft.types import EMPTY_HARD_STATE, Entry, HardState, UnloadedLog
 
-__all__ = ("RecoveredLog", "Wal", "WalBatch", "WalIdentity", "log_exists", "SizeMarks")
+__all__ = ("RecoveredLog", "SizeMarks", "Wal", "WalBatch", "WalIdentity", "log_exists")
 
 _INTERRUPTED: Final = "an earlier operation was interrupted"
 _FAILED: Final = "an earlier operation failed: {}"
@@ -73,7 +73,7 @@ class RecoveredLog:
     a later entry if the log starts later, and the last entry if the log ends earlier."""
     last: tuple[int, int]
     """The index and term of the last entry."""
-    filed: Filed
+    unloaded: UnloadedLog
     """The log's metadata for Raft. Entries are read on demand."""
     reader: LogReader
     torn: TornTail | None
@@ -90,7 +90,7 @@ class RecoveredLog:
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of an entry in the log or directly before it; None for any other."""
-        terms = Terms(self.filed.floor, self.filed.terms)
+        terms = Terms(self.unloaded.floor, self.unloaded.terms)
         return terms.at(index) if index <= self.last[0] else None
 
 
@@ -218,7 +218,7 @@ class Wal:
             scan.hard_state,
             scan.base,
             scan.last,
-            scan.filed,
+            scan.unloaded,
             scan.reader,
             scan.torn,
             scan.missing_bytes,

@@ -61,7 +61,7 @@ from kvstore.store.storage.wal_segments import (
     segments_of,
 )
 from raft.terms import Terms
-from raft.types import Entry, EntryKind, Filed, HardState
+from raft.types import Entry, EntryKind, HardState, UnloadedLog
 
 _extend = google_crc32c.extend
 _ZERO_CHUNK: Final = bytes(1024**2)
@@ -95,7 +95,7 @@ class Scan:
     """The index and term of the entry before `entries`."""
     last: tuple[int, int]
     """The index and term of the last entry or, in an empty log, of the entry that precedes it."""
-    filed: Filed
+    unloaded: UnloadedLog
     """The log's metadata for Raft."""
     index: LogIndex
     reader: LogReader
@@ -195,7 +195,7 @@ def scan_log(
         hard_state=replay.hard_state,
         base=(base_index, terms.at(base_index) or 0),
         last=last,
-        filed=Filed(terms.floor, terms.later, replay.changes),
+        unloaded=UnloadedLog(terms.floor, terms.later, replay.changes),
         index=replay.index,
         reader=LogReader(disk, replay.index),
         chain=chain,

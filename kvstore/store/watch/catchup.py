@@ -189,9 +189,9 @@ class CatchUp:
                     index.add(watcher)
             found: dict[WatchedRange, _RangeEvents] = {}
             reached = yield from self._collect(previous, lead.next_revision, index, found)
-            for interest in list(index.interests()):
-                range_events = found.pop(interest, None) or _RangeEvents()
-                yield from self._deliver(interest, range_events, reached, previous)
+            for watched_range in list(index.watched_ranges()):
+                range_events = found.pop(watched_range, None) or _RangeEvents()
+                yield from self._deliver(watched_range, range_events, reached, previous)
         finally:
             previous.close()
 
@@ -242,30 +242,34 @@ class CatchUp:
                     return revision
                 revision = change.revision
                 new_match = True
-            interests = index.interests_in(change.key)
-            if interests:
+            watched_ranges = index.interests_in(change.key)
+            if watched_ranges:
                 # If a revision turns out to be huge, store the rest of it in encoded form.
                 if matched < limits.ROUND_EVENTS_MAX:
                     event = SharedEvent(change)
-                    for interest in interests:
-                        found.setdefault(interest, _RangeEvents()).events.append(event)
+                    for watched_range in watched_ranges:
+                        found.setdefault(watched_range, _RangeEvents()).events.append(event)
                 else:
-                    for interest in interests:
-                        found.setdefault(interest, _RangeEvents()).pack(
-                            change, previous, interest.watchers
+                    for watched_range in watched_ranges:
+                        found.setdefault(watched_range, _RangeEvents()).pack(
+                            change, previous, watched_range.watchers
                         )
                 matched += 1
                 size_bytes += len(change.kv)
                 revisions += new_match
                 new_match = False
-            steps += 1 + len(interests)
+            steps += 1 + len(watched_ranges)
             if steps >= limits.SLICE_STEPS:
                 steps = 0
                 yield
         return view.revision
 
     def _deliver(
-        self, interest: WatchedRange, found: _RangeEvents, reached: int, previous: PreviousValues
+        self,
+        watched_range: WatchedRange,
+        found: _RangeEvents,
+        reached: int,
+        previous: PreviousValues,
     ) -> _Steps:
         """Queues one range's events up to revision `reached` for its watchers.
 
@@ -275,7 +279,7 @@ class CatchUp:
         revision = previous.view().revision
         events = found.events
         found.flush()
-        for steps, watcher in enumerate(list(interest.watchers), start=1):
+        for steps, watcher in enumerate(list(watched_range.watchers), start=1):
             if watcher.state is WatcherState.BEHIND and watcher.next_revision <= reached:
                 first = bisect_left(events, watcher.next_revision, key=_revision)
                 in_chunks = watcher.next_revision <= found.chunk_revision

@@ -96,7 +96,7 @@ class WatchHub:
 
     def publish(self, changes: Sequence[KeyChange]) -> None:
         """Delivers newly committed changes, which must be whole revisions in ascending order."""
-        if changes and not self._live.interests():
+        if changes and not self._live.watched_ranges():
             self._revision = max(self._revision, changes[-1].revision)
             return
         previous = PreviousValues(self._history, pinned=False)
@@ -170,12 +170,12 @@ class WatchHub:
 
     def watchers_of(self, key: bytes) -> int:
         """Returns the number of live watchers of a key."""
-        return sum(len(interest.watchers) for interest in self._live.interests_in(key))
+        return sum(len(watched_range.watchers) for watched_range in self._live.interests_in(key))
 
     @property
     def slow_watchers(self) -> int:
         """The number of watchers that are not live."""
-        return self._watchers - sum(len(each.watchers) for each in self._live.interests())
+        return self._watchers - sum(len(each.watchers) for each in self._live.watched_ranges())
 
     @property
     def pending(self) -> int:
@@ -233,24 +233,24 @@ class WatchHub:
         self._revision = revision
         hits: dict[WatchedRange, list[SharedEvent]] = {}
         for change in changes:
-            interests = self._live.interests_in(change.key)
-            if interests:
+            watched_ranges = self._live.interests_in(change.key)
+            if watched_ranges:
                 event = SharedEvent(change)
-                for interest in interests:
-                    hits.setdefault(interest, []).append(event)
-        for interest, events in hits.items():
-            self._deliver(interest, revision, events, previous)
+                for watched_range in watched_ranges:
+                    hits.setdefault(watched_range, []).append(event)
+        for watched_range, events in hits.items():
+            self._deliver(watched_range, revision, events, previous)
 
     def _deliver(
         self,
-        interest: WatchedRange,
+        watched_range: WatchedRange,
         revision: int,
         events: list[SharedEvent],
         previous: PreviousValues,
     ) -> None:
         """Queues one revision's events for all watchers of a range."""
         responses: dict[object, EncodedResponse | None] = {}
-        for watcher in list(interest.watchers):
+        for watcher in list(watched_range.watchers):
             if revision < watcher.next_revision:
                 continue
             variant = watcher.variant
@@ -284,7 +284,9 @@ class WatchHub:
 
     def _fall_behind(self, revision: int, published: int) -> None:
         """Moves all live watchers to catch-up, to replay `revision` through `published`."""
-        live = [each for interest in self._live.interests() for each in interest.watchers]
+        live = [
+            each for watched_range in self._live.watched_ranges() for each in watched_range.watchers
+        ]
         for watcher in live:
             self._live.remove(watcher)
             watcher.next_revision = max(watcher.next_revision, revision)

@@ -37,7 +37,7 @@ class WatcherIndex:
         self._open_starts: list[bytes] = []
         self._open: list[WatchedRange] = []
 
-    def interests(self) -> Collection[WatchedRange]:
+    def watched_ranges(self) -> Collection[WatchedRange]:
         """Returns all distinct watched ranges."""
         return self._interests.values()
 
@@ -54,26 +54,26 @@ class WatcherIndex:
     def add(self, watcher: Watcher) -> None:
         """Adds a watcher, which must not be in the index."""
         key, end = watcher.key, watcher.end
-        interest = self._interests.get((key, end))
-        if interest is None:
-            interest = self._interests[key, end] = WatchedRange(key, end)
+        watched_range = self._interests.get((key, end))
+        if watched_range is None:
+            watched_range = self._interests[key, end] = WatchedRange(key, end)
             if end is None:
-                self._single[key] = interest
+                self._single[key] = watched_range
             elif end:
-                self._bounded.add(key, end, interest)
+                self._bounded.add(key, end, watched_range)
             else:
                 position = bisect_left(self._open_starts, key)
                 self._open_starts.insert(position, key)
-                self._open.insert(position, interest)
-        assert watcher not in interest.watchers, f"watcher {watcher.watch_id} added twice"
-        interest.watchers[watcher] = None
+                self._open.insert(position, watched_range)
+        assert watcher not in watched_range.watchers, f"watcher {watcher.watch_id} added twice"
+        watched_range.watchers[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher, which must be in the index."""
         key, end = watcher.key, watcher.end
-        interest = self._interests[key, end]
-        del interest.watchers[watcher]
-        if interest.watchers:
+        watched_range = self._interests[key, end]
+        del watched_range.watchers[watcher]
+        if watched_range.watchers:
             return
         del self._interests[key, end]
         if end is None:

@@ -58,7 +58,7 @@ class NoSilentTruncation(Invariant):
         members, _ = self.world.decided
         voters = [member.id for member in members.values() if not member.is_learner]
         holders = [v for v in voters if v != p.member_id and self._durable.last_term(v) >= term]
-        is_new = p.start.filed is None
+        is_new = p.start.unloaded is None
         return is_new and term > 0 and len(holders) > len(voters) // 2
 
     def _compare(self, p: Process, before: DurableLog) -> None:

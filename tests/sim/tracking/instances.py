@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("InstanceHistory", "InstanceState", "InstanceChange", "instances_of", "state_of_value")
+__all__ = ("InstanceChange", "InstanceHistory", "InstanceState", "instances_of", "state_of_value")
 
 _SERVICES = b"/kvstore/services/"
 _SELF_PRESERVATION_PREFIX = b"/kvstore/guards/"
@@ -220,9 +220,9 @@ class InstanceHistory:
         """Patches a new process to record the time at which it proposes each batch."""
         self._canon.resume(p)
         node: Any = p.node
-        if node is None or not hasattr(node, "submit_batch"):
+        if node is None or not hasattr(node, "write_batch_async"):
             return
-        submit = node.submit_batch
+        submit = node.write_batch_async
 
         def submitted(items: Sequence[BatchItem], **more: Any) -> Any:
             for item in items:
@@ -230,7 +230,7 @@ class InstanceHistory:
                 self.proposed.setdefault(proposal, self.world.now_ns)
             return submit(items, **more)
 
-        node.submit_batch = submitted
+        node.write_batch_async = submitted
 
 
 def instances_of(world: World) -> InstanceHistory:

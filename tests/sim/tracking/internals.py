@@ -34,22 +34,22 @@ if TYPE_CHECKING:
 __all__ = (
     "command_in",
     "durable_log",
+    "entries_between",
+    "entry_at",
     "fingerprint",
-    "peek_view",
     "is_idle",
     "is_readable",
     "is_up",
-    "entries_between",
-    "entry_at",
     "log_of",
+    "loop_is_running",
     "newest_entry",
+    "peek_view",
     "progress_of",
     "purged_index",
     "read_queue",
     "snapshot_indexes",
     "state_of",
     "streams_of",
-    "loop_is_running",
     "unapplied_entries",
     "users_of",
     "wal_directory",
@@ -68,7 +68,7 @@ def command_in(entry: Entry) -> tuple[Command | None, Principal | None]:
 
 def is_up(p: Process) -> bool:
     """Returns whether the process is alive and has finished starting."""
-    return p.alive and p.running is not None
+    return p.alive and p.runtime is not None
 
 
 def fingerprint(core: MemberCore) -> tuple[Any, ...]:
@@ -95,7 +95,7 @@ def fingerprint(core: MemberCore) -> tuple[Any, ...]:
 
 def loop_is_running(p: Process) -> bool:
     """Returns whether the member's main loop is still running."""
-    return bool(p.running is not None and p.running.loop._running)
+    return bool(p.runtime is not None and p.runtime.loop._running)
 
 
 def is_idle(p: Process) -> bool:
@@ -201,7 +201,7 @@ def purged_index(p: Process) -> int:
 
 def snapshot_indexes(p: Process) -> list[int]:
     """Returns the last index of each of the process's snapshot files."""
-    return [int(file.index) for file in p.running.snapshots._files.snapshots()]
+    return [int(file.index) for file in p.runtime.snapshots._files.snapshots()]
 
 
 class _Copy(MemoryWriteTxn):
@@ -230,7 +230,7 @@ def peek_view(machine: StateMachine) -> StateView:
 
 def is_readable(p: Process) -> bool:
     """Returns whether the store is open, not corrupt, and not about to be replaced."""
-    if not is_up(p) or p.core.jobs.paused or not p.running.opened.files.store_open:
+    if not is_up(p) or p.core.jobs.paused or not p.runtime.opened.files.store_open:
         return False
     try:
         peek_view(p.machine).close()

@@ -37,7 +37,7 @@ def pristine(tmp_path_factory: pytest.TempPathFactory) -> Path:
         await node.linearize()
         for number in range(20):
             request = rpc_pb2.PutRequest(key=b"key%d" % number, value=b"v" * 100)
-            await node.submit(CommandKind.PUT, request.SerializeToString())
+            await node.write_async(CommandKind.PUT, request.SerializeToString())
         await node.stop()
 
     asyncio.run(write())

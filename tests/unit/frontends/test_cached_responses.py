@@ -273,7 +273,7 @@ class Changes:
     async def write_other_key(self) -> None:
         service = names.ServiceName("default", self._rng.choice(SERVICES))
         invalid = names.service_prefix(service) + b"not/valid"
-        key = self._rng.choice((names.guard_key(service), invalid, b"unrelated"))
+        key = self._rng.choice((names.self_preservation_key(service), invalid, b"unrelated"))
         if self._rng.random() < 0.6:
             await self._member.put(key, b'{"state":"holding","of":%d}' % self._rng.randrange(9))
         else:
@@ -281,7 +281,7 @@ class Changes:
 
     async def install_snapshot(self) -> None:
         """As with a snapshot, the catalog learns only that anything may have changed."""
-        applier = self._member.context.node.running.core.applier
+        applier = self._member.context.node.runtime.core.applier
         on_changes, applier.on_changes = applier.on_changes, lambda _: None
         await self.register()
         applier.on_changes = on_changes

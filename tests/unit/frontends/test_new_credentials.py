@@ -55,7 +55,7 @@ class Cluster:
     async def lagging(self) -> AsyncIterator[None]:
         """Stops `b` from applying entries until a moment after the block."""
         await self.nodes["b"].linearize()
-        applier = self.nodes["b"].running.core.applier
+        applier = self.nodes["b"].runtime.core.applier
         applier.pause()
         yield
         asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
@@ -293,7 +293,7 @@ async def test_zookeeper(tmp_path: Path) -> None:
         assert (await client.call(zk.create("/node"))).error == NO_AUTH
 
         follower.users.subscribe(lambda _auth, _logins: setattr(client, "may_write", True))
-        applier = follower.running.core.applier
+        applier = follower.runtime.core.applier
         applier.pause()
         await change(leader, AuthChange.ROLE_ADD, MEMBER, name="new")
         asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
@@ -317,7 +317,7 @@ async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_pa
         assert '"web"' in response.text
 
         # A member that does not respond delays a change only briefly.
-        cluster.nodes["b"].running.core.applier.pause()
+        cluster.nodes["b"].runtime.core.applier.pause()
         async with asyncio.timeout(1.5):
             await cluster.users("UserRevokeRole", name="al", role="all")
 

@@ -82,13 +82,13 @@ async def repeat(renew):
 
 async def stall(stalled, leader, renewals, seconds=STALL_S):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
-    core = stalled.running.core
+    core = stalled.runtime.core
     core.pause()
     put = rpc_pb2.PutRequest(key=b"unapplied").SerializeToString()
     leader.write(CommandKind.PUT, put, lambda *_: None, MEMBER)
     await asyncio.sleep(seconds)
     core.resume(core.machine)
-    stalled.running.loop.wake()
+    stalled.runtime.loop.wake()
     await asyncio.sleep(3)
     for task in tasks:
         assert task.cancel(), task.exception()
@@ -344,7 +344,7 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
         leader, behind = first.tree.node, second.tree.node
         client = await FakeClient(first).connect(4000)
         await behind.linearize()
-        applier = behind.running.core.applier
+        applier = behind.runtime.core.applier
         applier.pause()
         await FakeClient(first).connect(40_000)
         client.session.connection_lost()

@@ -63,7 +63,7 @@ def test_keys_of_services_and_namespaces() -> None:
     service = ServiceName("a", "b")
     for make, prefix in (
         (names.settings_key, names.SETTINGS_PREFIX),
-        (names.guard_key, names.GUARDS_PREFIX),
+        (names.self_preservation_key, names.SELF_PRESERVATION_PREFIX),
     ):
         assert names.service_of_key(make(service), prefix) == service
         for wrong in (prefix + b"a", prefix + b"a/b/c", prefix + b"a/B"):

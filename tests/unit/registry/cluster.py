@@ -126,7 +126,7 @@ async def register(node: Node, *requested: Instance) -> list[int]:
             )
         )
         leases.append(lease)
-    response = await node.submit_batch(items)
+    response = await node.write_batch_async(items)
     assert all(outcome.failure is BatchFailure.NONE for outcome in response.outcomes)
     return leases
 
@@ -135,7 +135,7 @@ async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
     item = BatchItem(
         instance_key(name), ANY_REVISION, BatchAction.DELETE, reason=deregistered(text).line
     )
-    response = await node.submit_batch([item])
+    response = await node.write_batch_async([item])
     assert response.outcomes[0].failure is BatchFailure.NONE
 
 
@@ -165,7 +165,7 @@ async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> As
 async def lagging(registry: Registry) -> AsyncIterator[None]:
     """Stops a member from applying entries, until a moment after the block."""
     await registry.catalog.catch_up()
-    applier = registry.node.running.core.applier
+    applier = registry.node.runtime.core.applier
     applier.pause()
     yield
     asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)

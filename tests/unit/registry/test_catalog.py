@@ -145,19 +145,19 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
         assert list(service.instances()) == []
         stray = b"/kvstore/services/Payment"
         await put(registry.node, stray, VALUE)
-        assert list(catalog.strays) == [stray]
+        assert list(catalog.invalid_keys) == [stray]
         await put(registry.node, settings_key(PAYMENT), b'{"guard":7}')
-        assert settings_key(PAYMENT) in catalog.strays
+        assert settings_key(PAYMENT) in catalog.invalid_keys
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"percent":50}}')
         assert catalog.settings(PAYMENT).percent == 50
-        await registry.node.submit_batch(
+        await registry.node.write_batch_async(
             [
                 BatchItem(key, ANY_REVISION, BatchAction.DELETE)
                 for key in (stray, settings_key(PAYMENT))
             ]
         )
-        assert not catalog.strays
-        assert catalog.settings(PAYMENT).percent == limits.GUARD_PERCENT
+        assert not catalog.invalid_keys
+        assert catalog.settings(PAYMENT).percent == limits.SELF_PRESERVATION_PERCENT
 
 
 @on_leaping_loop
@@ -170,7 +170,7 @@ async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
         await put(registry.node, namespace_key("team"), b"{}")
         assert catalog.namespaces == ["default", "team"]
         assert catalog.has_namespace("team")
-        await registry.node.submit_batch(
+        await registry.node.write_batch_async(
             [BatchItem(namespace_key("team"), ANY_REVISION, BatchAction.DELETE)]
         )
         assert not catalog.has_namespace("team")
@@ -183,7 +183,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
         assert registry.catalog.addresses == {PAYMENT: "127.83.12.1"}
-        await registry.node.submit_batch([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
+        await registry.node.write_batch_async([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
         assert not registry.catalog.addresses
 
 
@@ -220,7 +220,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
                 key=b"/kvstore/services/default/payment/payment-1",
                 range_end=b"/kvstore/services/default/payment/payment-3",
             )
-            await node.submit(CommandKind.DELETE_RANGE, request.SerializeToString())
+            await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
             # The old content is served during the reload, and concurrent changes are not lost.
             assert registry.catalog.instances == 30
             await asyncio.gather(
@@ -299,9 +299,9 @@ async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, ttl_s=60) for n in range(3)))
         revoke = rpc_pb2.LeaseRevokeRequest(ID=leases[0])
-        await node.submit(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+        await node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
         delete = rpc_pb2.DeleteRangeRequest(key=b"/kvstore/services/default/payment/payment-1")
-        await node.submit(CommandKind.DELETE_RANGE, delete.SerializeToString())
+        await node.write_async(CommandKind.DELETE_RANGE, delete.SerializeToString())
         await deregister(node, InstanceName(*PAYMENT, "payment-2"), "SIGTERM")
         data = [(d.event, d.reason.text) for _, d in seen.deltas if d.after is None]
         assert data == [

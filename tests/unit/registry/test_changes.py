@@ -47,7 +47,7 @@ async def test_concurrent_registrations_are_batched_with_separate_results(
             assert list(read.ports) == list(entry.valid_instance.ports) == ["main", "a", "z"]
         leases = [each.entry.lease for each in done]
         assert len(set(leases)) == 150
-        assert await service.heartbeat(leases) == [20] * 150
+        assert await service.heartbeat_async(leases) == [20] * 150
 
 
 class ManualNode:
@@ -56,7 +56,7 @@ class ManualNode:
     def __init__(self) -> None:
         self.entries: list[tuple[list[bytes], Done[BatchResult]]] = []
 
-    def batch(
+    def write_batch(
         self, items: Sequence[BatchItem], done: Done[BatchResult], **_conditions: object
     ) -> None:
         self.entries.append(([each.key for each in items], done))
@@ -150,7 +150,7 @@ async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) 
 
             async def live() -> None:
                 while loop.time() < over:
-                    assert all(await service.heartbeat(list(leases)))
+                    assert all(await service.heartbeat_async(list(leases)))
                     await asyncio.sleep(ttl_s / 3)
 
             await asyncio.gather(register(), live())

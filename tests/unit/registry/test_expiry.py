@@ -18,8 +18,8 @@ from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import (
     InstanceName,
     ServiceName,
-    guard_key,
     instance_key,
+    self_preservation_key,
     settings_key,
 )
 from kvstore.registry import limits
@@ -101,7 +101,7 @@ async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
             entry = registry.catalog.entry(name)
             assert entry is not None
             assert entry.valid_instance.status is Status.DOWN, name
-        assert await registry.service.heartbeat((), (large.name,)) != [0]
+        assert await registry.service.heartbeat_async((), (large.name,)) != [0]
         await until(lambda: statuses(registry.catalog) == {"payment-1": Status.UP})
 
 
@@ -129,7 +129,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
         registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
-        submit, proposed, go_on = node.submit_batch, asyncio.Event(), asyncio.Event()
+        submit, proposed, go_on = node.write_batch_async, asyncio.Event(), asyncio.Event()
 
         async def late(items: Any, **options: Any) -> Any:
             if items:
@@ -137,7 +137,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
                 await go_on.wait()
             return await submit(items, **options)
 
-        with patch.object(node, "submit_batch", late):
+        with patch.object(node, "write_batch_async", late):
             await proposed.wait()
             assert await beat(node, [lease]) == [21]
             go_on.set()
@@ -205,7 +205,7 @@ async def test_new_leader_first_applies_previous_decisions(
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
         await until(lambda: seen.when("registered", "payment-1"))
         network = cluster.nodes.network
-        submit = old.node.submit_batch
+        submit = old.node.write_batch_async
 
         async def submit_and_isolate(items: Any, **more: Any) -> Any:
             if items:  # The followers store the entry but do not learn that it is committed.
@@ -213,7 +213,7 @@ async def test_new_leader_first_applies_previous_decisions(
                 old.catalog.subscribe(lambda _: network.isolate(old.node.member_id))
             return await submit(items, **more)
 
-        monkeypatch.setattr(old.node, "submit_batch", submit_and_isolate)
+        monkeypatch.setattr(old.node, "write_batch_async", submit_and_isolate)
         await until(lambda: network.cuts)
         network.without_commit_updates.clear()
         assert seen.events() == ["registered"]
@@ -281,21 +281,26 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
             await until(lambda: _all_stale(follower.catalog, 5))
-            note = follower.catalog.guards[PAYMENT].fields
+            note = follower.catalog.self_preservation[PAYMENT].fields
             assert (note["silent"], note["of"], note["state"]) == (5, 10, "holding")
-            assert (await get(follower.node, guard_key(PAYMENT))).count == 1
+            assert (await get(follower.node, self_preservation_key(PAYMENT))).count == 1
             # Neither grace periods nor leases expire during the hold, and heartbeats still work.
             await asyncio.sleep(1.5)
             assert _all_stale(follower.catalog, 5)
             async with beating(leader.node, leases[:1]):
                 await until(lambda: _all_stale(follower.catalog, 4))
-                data = json.dumps({**follower.catalog.guards[PAYMENT].fields, "state": "confirmed"})
+                data = json.dumps(
+                    {**follower.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
+                )
                 seen = Observer(follower)
                 confirm = BatchItem(
-                    guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, data.encode()
+                    self_preservation_key(PAYMENT),
+                    ANY_REVISION,
+                    BatchAction.PUT_KEEP,
+                    data.encode(),
                 )
-                await follower.node.submit_batch([confirm])
-                await until(lambda: PAYMENT not in follower.catalog.guards)
+                await follower.node.write_batch_async([confirm])
+                await until(lambda: PAYMENT not in follower.catalog.self_preservation)
                 await until(lambda: len(statuses(follower.catalog)) == 6)
                 assert seen.events("payment-1") == ["unhealthy", "expired"]
 
@@ -309,10 +314,19 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
         await until(lambda: _all_stale(registry.catalog, 3))
-        await until(lambda: PAYMENT in registry.catalog.guards)
-        data = json.dumps({**registry.catalog.guards[PAYMENT].fields, "state": "confirmed"})
-        await registry.node.submit_batch(
-            [BatchItem(guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, data.encode())]
+        await until(lambda: PAYMENT in registry.catalog.self_preservation)
+        data = json.dumps(
+            {**registry.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
+        )
+        await registry.node.write_batch_async(
+            [
+                BatchItem(
+                    self_preservation_key(PAYMENT),
+                    ANY_REVISION,
+                    BatchAction.PUT_KEEP,
+                    data.encode(),
+                )
+            ]
         )
         await until(lambda: not statuses(registry.catalog))
         for number in range(3):
@@ -332,7 +346,7 @@ async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> 
         await until(lambda: _all_stale(registry.catalog, 4))
         async with beating(registry.node, leases):
             await until(lambda: _all_stale(registry.catalog, 0))
-            await until(lambda: PAYMENT not in registry.catalog.guards)
+            await until(lambda: PAYMENT not in registry.catalog.self_preservation)
             assert set(statuses(registry.catalog).values()) == {Status.UP}
         assert seen.events("payment-0")[:2] == ["registered", "updated"]
 
@@ -346,11 +360,11 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
         await until(lambda: _all_stale(registry.catalog, 3))
-        await until(lambda: PAYMENT in registry.catalog.guards)
+        await until(lambda: PAYMENT in registry.catalog.self_preservation)
         await asyncio.sleep(1.2)
         lifted = asyncio.get_running_loop().time()
-        await registry.node.submit_batch(
-            [BatchItem(guard_key(PAYMENT), ANY_REVISION, BatchAction.DELETE)]
+        await registry.node.write_batch_async(
+            [BatchItem(self_preservation_key(PAYMENT), ANY_REVISION, BatchAction.DELETE)]
         )
         await until(lambda: seen.when("unhealthy", "payment-2"))
         await until(lambda: seen.when("expired", "payment-2"))
@@ -363,13 +377,13 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
         old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
         await until(lambda: _all_stale(heir.catalog, 3))
-        since = heir.catalog.guards[PAYMENT].fields["since"]
+        since = heir.catalog.self_preservation[PAYMENT].fields["since"]
         ahead_ms = heir.node.wall_ms() + 3_600_000
         with patch.object(heir.node, "wall_ms", lambda: ahead_ms):
             await old.node.move_leader(heir.node.member_id, 5.0)
             await asyncio.sleep(2.5)
         assert _all_stale(heir.catalog, 3)
-        note = heir.catalog.guards[PAYMENT].fields
+        note = heir.catalog.self_preservation[PAYMENT].fields
         assert (note["since"], note["held_by"]) == (since, heir.node.config.name)
 
 
@@ -380,9 +394,9 @@ async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None
         registry = await cluster.leader()
         [lease] = await register(registry.node, payment(1, ttl_s=20))
         assert await beat(registry.node, [lease])
-        await put(registry.node, guard_key(PAYMENT), b'{"state":"holding","silent":3}')
-        assert PAYMENT in registry.catalog.guards
-        await until(lambda: PAYMENT not in registry.catalog.guards)
+        await put(registry.node, self_preservation_key(PAYMENT), b'{"state":"holding","silent":3}')
+        assert PAYMENT in registry.catalog.self_preservation
+        await until(lambda: PAYMENT not in registry.catalog.self_preservation)
         assert statuses(registry.catalog) == {"payment-1": Status.UP}
 
 
@@ -398,17 +412,17 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
         with ExitStack() as meanwhile:
             async with beating(node, leases[3:]):
                 await until(lambda: _all_stale(registry.catalog, 3))
-                await until(lambda: PAYMENT in registry.catalog.guards)
-                guard = registry._expiry._services[PAYMENT].guard
+                await until(lambda: PAYMENT in registry.catalog.self_preservation)
+                self_preservation = registry._expiry._services[PAYMENT].self_preservation
 
                 async def rejected(*_: Any, **__: Any) -> Any:
                     raise TIMEOUT
 
-                meanwhile.enter_context(patch.object(node, "submit_batch", rejected))
+                meanwhile.enter_context(patch.object(node, "write_batch_async", rejected))
                 async with beating(node, leases[2:3]):
-                    await until(lambda: not guard.engaged)
+                    await until(lambda: not self_preservation.engaged)
                     await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
-            await until(lambda: guard.engaged)
+            await until(lambda: self_preservation.engaged)
         await until(lambda: _all_stale(registry.catalog, 6))
         await asyncio.sleep(2)
         assert _all_stale(registry.catalog, 6)
@@ -431,7 +445,7 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
         item = BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.PUT_KEEP, encode(again)
         )
-        await registry.node.submit_batch([item])
+        await registry.node.write_batch_async([item])
         back = seen.when("recovered", "payment-1")
         assert back
         await until(lambda: seen.when("unhealthy", "payment-1") > back)
@@ -486,7 +500,7 @@ async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: 
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
         async with beating(registry.node, leases[2:]):
             await until(lambda: registry.catalog.instances == 8)
-            assert not registry.catalog.guards
+            assert not registry.catalog.self_preservation
 
 
 @pytest.mark.patches

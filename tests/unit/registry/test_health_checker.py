@@ -297,7 +297,7 @@ async def test_checks_run_only_on_members_that_support_them(
         await until(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
         # older versions do not write this key
         unknown = checker_key(old.node.member_id, prefix)
-        await leader.node.submit_batch([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
+        await leader.node.write_batch_async([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
         for number in range(1, 9):
             await leader.service.register(checked(server.port, number, checks=(tls,)))
         await until(lambda: len(health_checker(new).assignments) == 8)

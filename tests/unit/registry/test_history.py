@@ -36,7 +36,7 @@ def statuses(past: PastService) -> dict[str, Status | None]:
 
 async def compact(node: Node) -> None:
     request = rpc_pb2.CompactionRequest(revision=node.revision)
-    await node.submit(CommandKind.COMPACT, request.SerializeToString())
+    await node.write_async(CommandKind.COMPACT, request.SerializeToString())
     await until(lambda: node.machine.swept)
 
 

@@ -37,51 +37,53 @@ def test_more_than_thirty_percent_and_at_least_three(
 
 
 def test_instances_that_missed_within_the_window_are_held() -> None:
-    guard = SelfPreservation()
-    assert guard.record_missed([1], 0.0, 6) is None
-    assert guard.record_missed([2], 59.0, 6) is None
-    assert guard.record_missed([3], 61.0, 6) is None  # The first miss is outside the window.
-    decision = guard.record_missed([4, 5], 70.0, 6)
+    self_preservation = SelfPreservation()
+    assert self_preservation.record_missed([1], 0.0, 6) is None
+    assert self_preservation.record_missed([2], 59.0, 6) is None
+    assert (
+        self_preservation.record_missed([3], 61.0, 6) is None
+    )  # The first miss is outside the window.
+    decision = self_preservation.record_missed([4, 5], 70.0, 6)
     assert decision == (DecisionKind.ENGAGED, (2, 3, 4, 5))
-    assert guard.until == 670.0
-    assert guard.record_missed([6, 5], 80.0, 6) == (DecisionKind.HELD, (6,))
-    assert guard.record_missed([6], 81.0, 6) is None
+    assert self_preservation.until == 670.0
+    assert self_preservation.record_missed([6, 5], 80.0, 6) == (DecisionKind.HELD, (6,))
+    assert self_preservation.record_missed([6], 81.0, 6) is None
 
 
 def test_hold_ends_when_enough_instances_recover() -> None:
-    guard = SelfPreservation()
-    guard.record_missed([1, 2, 3, 4], 0.0, 10)
-    assert guard.discard([1], 10) == (DecisionKind.RECOVERED, (2, 3, 4))
-    assert guard.idle
+    self_preservation = SelfPreservation()
+    self_preservation.record_missed([1, 2, 3, 4], 0.0, 10)
+    assert self_preservation.discard([1], 10) == (DecisionKind.RECOVERED, (2, 3, 4))
+    assert self_preservation.idle
 
 
 def test_hold_times_out_and_same_outage_does_not_reengage() -> None:
-    guard = SelfPreservation(SelfPreservationSettings(hold_s=100.0))
-    guard.record_missed([1, 2, 3], 0.0, 4)
-    assert guard.tick(99.9) is None
-    decision = guard.tick(100.0)
+    self_preservation = SelfPreservation(SelfPreservationSettings(hold_s=100.0))
+    self_preservation.record_missed([1, 2, 3], 0.0, 4)
+    assert self_preservation.tick(99.9) is None
+    decision = self_preservation.tick(100.0)
     assert decision == (DecisionKind.TIMED_OUT, (1, 2, 3))
-    assert decision.verdict.ends
-    assert guard.tick(101.0) is None
-    assert guard.record_missed([4], 102.0, 4) is None
+    assert decision.kind.ends
+    assert self_preservation.tick(101.0) is None
+    assert self_preservation.record_missed([4], 102.0, 4) is None
 
 
 @pytest.mark.parametrize("verdict", [DecisionKind.LIFTED, DecisionKind.CONFIRMED])
 def test_operator_ends_hold(verdict: DecisionKind) -> None:
-    guard = SelfPreservation()
-    end = guard.lift if verdict is DecisionKind.LIFTED else guard.confirm
+    self_preservation = SelfPreservation()
+    end = self_preservation.lift if verdict is DecisionKind.LIFTED else self_preservation.confirm
     assert end() is None
-    guard.record_missed([1, 2, 3], 0.0, 4)
+    self_preservation.record_missed([1, 2, 3], 0.0, 4)
     assert end() == (verdict, (1, 2, 3))
     assert end() is None
 
 
 def test_hold_resumes_on_new_leader() -> None:
-    guard = SelfPreservation()
-    guard.resume([1, 2, 3], 50.0)
-    assert guard.held == (1, 2, 3)
-    assert guard.record_missed([4], 1.0, 5) == (DecisionKind.HELD, (4,))
-    assert guard.tick(50.0) == (DecisionKind.TIMED_OUT, (1, 2, 3, 4))
+    self_preservation = SelfPreservation()
+    self_preservation.resume([1, 2, 3], 50.0)
+    assert self_preservation.held == (1, 2, 3)
+    assert self_preservation.record_missed([4], 1.0, 5) == (DecisionKind.HELD, (4,))
+    assert self_preservation.tick(50.0) == (DecisionKind.TIMED_OUT, (1, 2, 3, 4))
 
 
 def test_settings_disable_or_change_thresholds() -> None:
@@ -130,21 +132,21 @@ falls = st.lists(
 def test_engages_exactly_when_threshold_is_exceeded(
     events: list[tuple[int, int, bool]], total: int
 ) -> None:
-    guard, now = SelfPreservation(), 0.0
+    self_preservation, now = SelfPreservation(), 0.0
     silent: dict[int, float] = {}
     for number, pause, comes_back in events:
         now += pause
         if comes_back:
             silent.pop(number, None)
-            guard.discard([number], total)
+            self_preservation.discard([number], total)
             continue
         if number in silent:
             continue
         silent[number] = now
         recent = {each for each, at in silent.items() if at >= now - 60.0}
-        decision = guard.record_missed([number], now, total)
+        decision = self_preservation.record_missed([number], now, total)
         if too_many(len(recent), total, SelfPreservationSettings()):
             assert decision is not None
-            assert (decision.verdict, set(decision.instances)) == (DecisionKind.ENGAGED, recent)
+            assert (decision.kind, set(decision.instances)) == (DecisionKind.ENGAGED, recent)
             return
         assert decision is None

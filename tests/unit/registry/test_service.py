@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import Code, EtcdError
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.instances import Instance, Status, ValidationError, decode
-from kvstore.model.names import InstanceName, ServiceName, guard_key, instance_key
+from kvstore.model.names import InstanceName, ServiceName, instance_key, self_preservation_key
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
 from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
@@ -49,7 +49,7 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
         # A different total TTL needs a new lease, and the old one is revoked.
         other = await service.register(slow(version="2")._replace(grace_s=40))
         assert other.entry.lease != first.entry.lease
-        assert await service.heartbeat([first.entry.lease, other.entry.lease]) == [0, 20]
+        assert await service.heartbeat_async([first.entry.lease, other.entry.lease]) == [0, 20]
         # The returned entry matches the stored one.
         (kv,) = (await get(service.node, instance_key(ONE))).kvs
         assert kv.mod_revision == other.entry.revision
@@ -63,7 +63,7 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
         service = cluster.registries["a"].service
         first = (await service.register(slow())).entry
         other = (await service.register(slow()._replace(address="10.0.9.9"))).entry
-        assert await service.heartbeat([first.lease, other.lease]) == [0, 20], (
+        assert await service.heartbeat_async([first.lease, other.lease]) == [0, 20], (
             "the first process must register again"
         )
         next_port = slow()._replace(address="10.0.9.9", ports={"http": 8081})
@@ -200,13 +200,13 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
         foreign = await grant(service.node, 60)
         unknown = InstanceName(*PAYMENT, "missing")
         revision = service.node.revision
-        ttls = await service.heartbeat([one.lease, foreign, 77, two.lease], [ONE, unknown])
+        ttls = await service.heartbeat_async([one.lease, foreign, 77, two.lease], [ONE, unknown])
         assert ttls == [20, 0, 0, 20, 20, 0]
-        assert await service.heartbeat([], []) == []
+        assert await service.heartbeat_async([], []) == []
         assert service.node.revision == revision
         assert await keep_alive(service.node, foreign) == 60
         await service.deregister(ONE)
-        assert await service.heartbeat([one.lease], [ONE]) == [0, 0]
+        assert await service.heartbeat_async([one.lease], [ONE]) == [0, 0]
 
 
 @on_leaping_loop
@@ -221,7 +221,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
             ("overridden", "a new disk"),
         )
         # The override survives heartbeats, reports and re-registration.
-        await service.heartbeat([out.lease])
+        await service.heartbeat_async([out.lease])
         assert (
             await service.report(ONE, Status.DEGRADED)
         ).valid_instance.status is Status.OUT_OF_SERVICE
@@ -340,14 +340,14 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         assert [each.name.namespace for each in await service.services()] == ["default", "team"]
         # A service may have the same name as another namespace.
         await put(service.node, b"/kvstore/services/default/team/odd/key", b"{}")
-        assert (len(service.strays()), service.strays("team")) == (2, {})
-        assert len(service.strays("default")) == 2
+        assert (len(service.invalid_keys()), service.invalid_keys("team")) == (2, {})
+        assert len(service.invalid_keys("default")) == 2
         response = await service.instances(PAYMENT)
-        assert [key.rpartition(b"payment/")[2] for key in sorted(response.strays)] == [
+        assert [key.rpartition(b"payment/")[2] for key in sorted(response.invalid_keys)] == [
             b"odd",
             b"too/deep",
         ]
-        assert "not JSON" in response.strays[b"/kvstore/services/default/payment/odd"]
+        assert "not JSON" in response.invalid_keys[b"/kvstore/services/default/payment/odd"]
         with pytest.raises(EtcdError, match="is not empty: it has instances of team/payment"):
             await service.delete_namespace("team")
         await service.deregister(InstanceName("team", "payment", "payment-1"))
@@ -372,14 +372,14 @@ async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> No
         service = registry.service
         # Stop the expiry manager, which would delete this stale record.
         await registry._expiry.stop()
-        assert await service.end_guard(PAYMENT, confirm=True) == 0
+        assert await service.end_self_preservation(PAYMENT, confirm=True) == 0
         note = {"silent": 4, "of": 5, "state": "holding"}
-        await put(service.node, guard_key(PAYMENT), json.dumps(note).encode())
-        assert await service.end_guard(PAYMENT, confirm=True) == 4
-        (kv,) = (await get(service.node, guard_key(PAYMENT))).kvs
+        await put(service.node, self_preservation_key(PAYMENT), json.dumps(note).encode())
+        assert await service.end_self_preservation(PAYMENT, confirm=True) == 4
+        (kv,) = (await get(service.node, self_preservation_key(PAYMENT))).kvs
         assert json.loads(kv.value) == {**note, "state": "confirmed"}
-        assert await service.end_guard(PAYMENT, confirm=False) == 4
-        assert not (await get(service.node, guard_key(PAYMENT))).kvs
+        assert await service.end_self_preservation(PAYMENT, confirm=False) == 4
+        assert not (await get(service.node, self_preservation_key(PAYMENT))).kvs
 
 
 @on_leaping_loop
@@ -442,7 +442,7 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
                 entry.lease,
                 entry.created,
             )
-            assert await registry.service.heartbeat([entry.lease], [ONE]) == [20, 20]
+            assert await registry.service.heartbeat_async([entry.lease], [ONE]) == [20, 20]
 
 
 @on_leaping_loop
@@ -461,7 +461,7 @@ async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> N
             follower.service.register(slow(2)),
             follower.service.deregister(ONE),
             follower.service.drain(PAYMENT),
-            follower.service.heartbeat([entry.lease]),
+            follower.service.heartbeat_async([entry.lease]),
             follower.service.instances(PAYMENT, linearizable=True),
             return_exceptions=True,
         )

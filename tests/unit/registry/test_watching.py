@@ -108,7 +108,7 @@ async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
         assert first == ["payment-1"]
         other, _ = await subscribe(service, OTHER)
         await service.override(entry.name, Status.DRAINING)
-        await service.heartbeat([entry.lease])
+        await service.heartbeat_async([entry.lease])
         await service.register(slow(2))
         value = service.catalog.entry(ONE)
         assert value is not None

@@ -90,7 +90,7 @@ async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> No
         leader = await cluster.leader()
         await leader.service.register(ONE)
         followers = [each for each in cluster.registries.values() if each is not leader]
-        slow = asyncio.gather(*(each.service.amend(ONE.name, increment) for each in followers * 5))
+        slow = asyncio.gather(*(each.service.update(ONE.name, increment) for each in followers * 5))
         count = 10
 
         async def keep_writing() -> None:
@@ -98,7 +98,7 @@ async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> No
             while not slow.done():
                 count += 1
                 assert count < 2000
-                await leader.service.amend(ONE.name, increment)
+                await leader.service.update(ONE.name, increment)
 
         await asyncio.gather(slow, keep_writing(), keep_writing())
         await leader.catalog.catch_up()
@@ -109,7 +109,7 @@ async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> No
 async def test_a_priority_request_is_validated_and_limited(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
-        call = partial(service.node.calls.call, service.node.member_id, "write_priority")
+        call = partial(service.node.peer_rpc.call, service.node.member_id, "write_priority")
         for request in (None, [[1], 1.0], [[b"k"], float("nan")], [[b"k"], "1"]):
             with pytest.raises(EtcdError, match=MALFORMED_REQUEST.message):
                 await call(request)

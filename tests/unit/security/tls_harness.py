@@ -80,7 +80,7 @@ class TlsHarness:
     def dialer(self, settings: TlsSettings) -> TlsDialer:
         credentials = Credentials(settings)
         self.run(credentials.open())
-        return TlsDialer(self.shared.workers, credentials)
+        return TlsDialer(self.shared.handshake_pool, credentials)
 
     def close(self) -> None:
         self.loop.call_soon_threadsafe(self.shared.close)

@@ -323,7 +323,7 @@ def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read_while_the_disk_fails(identities: Authenticator) -> None:
-        identities._node.running.loop.fail(DiskError("write", tmp_path, "it is gone"))
+        identities._node.runtime.loop.fail(DiskError("write", tmp_path, "it is gone"))
         await identities._node.linearize()
 
     monkeypatch.setattr(Authenticator, "start", read_while_the_disk_fails)

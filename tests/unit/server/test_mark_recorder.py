@@ -39,7 +39,7 @@ def test_marks_are_merged_limited_and_never_from_the_future(
 
 
 def marked_revisions(node: Node) -> set[int]:
-    recorder = node.running.backups.time_marks
+    recorder = node.runtime.backups.time_marks
     assert recorder is not None
     return {mark.revision for mark in unpack_marks(recorder.packed())}
 

@@ -49,13 +49,13 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
     class LossyNode(Node):
         lost = False
 
-        async def submit(
+        async def write_async(
             self, kind: int, payload: bytes, principal: Principal | None = None
         ) -> ApplyResult:
             if kind == CommandKind.MEMBER_ATTRIBUTES and not self.lost:
                 self.lost = True
                 await asyncio.Event().wait()
-            return await super().submit(kind, payload, principal)
+            return await super().write_async(kind, payload, principal)
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         nodes.append(LossyNode(config, metrics, network=NoNetwork()))

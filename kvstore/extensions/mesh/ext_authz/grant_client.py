@@ -162,7 +162,7 @@ class GrantClient:
         consume the quota again. For the same reason, a grant that comes in late is returned.
         """
         node = self._node
-        task = self._spawn(node.calls.call(leader, METHOD, request, LATE_GRANT_S))
+        task = self._spawn(node.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
         while not (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
             if node.leader_id != leader or node.clock() >= deadline:
                 task.add_done_callback(partial(self._return_late_grant, request[0]))
@@ -209,7 +209,7 @@ class GrantClient:
             request = [[], returned[start : start + GRANT_BATCH_SIZE]]
             try:
                 if leader := self._node.leader_id:
-                    await self._node.calls.call(leader, METHOD, request, GRANT_TIMEOUT_S)
+                    await self._node.peer_rpc.call(leader, METHOD, request, GRANT_TIMEOUT_S)
             except EtcdError as error:
                 detach(error)
 

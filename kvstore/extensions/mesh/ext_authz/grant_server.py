@@ -171,7 +171,7 @@ class GrantServer:
         """Writes the quota keys. A full database does not block requests, but a new leader may then
         grant some quota twice."""
         try:
-            result = await self._node.submit_batch(items, if_term=self._term)
+            result = await self._node.write_batch_async(items, if_term=self._term)
         except EtcdError as error:
             if error not in (NO_SPACE, DISK_SPACE_LOW):
                 raise

@@ -97,7 +97,7 @@ class UsageRecorder:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
         for _ in range(USAGE_ATTEMPTS):
             keys = [usage_key(day, each.account.client) for each in pending]
-            stored = await self._node.reading(partial(_read, keys), linearizable=True)
+            stored = await self._node.read_async(partial(_read, keys), linearizable=True)
             items = [
                 BatchItem(
                     key,
@@ -108,7 +108,7 @@ class UsageRecorder:
                 for key, before, each in zip(keys, stored, pending, strict=True)
             ]
             try:
-                result = await self._node.submit_batch(items)
+                result = await self._node.write_batch_async(items)
             except EtcdError as error:
                 if not error.outcome_known:
                     # Undercounting is better than counting twice.
@@ -126,7 +126,7 @@ class UsageRecorder:
         """Deletes usage records older than the retention period."""
         end = USAGE_PREFIX + day_of(now_ms - USAGE_DAYS * DAY_MS).encode()
         request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
-        await self._node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        await self._node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
         self._swept = day_of(now_ms)
 
     def _drop_deleted_clients(self) -> None:

@@ -37,7 +37,7 @@ class AckCollector:
 
     async def _query(self, member: int) -> Sequence[GatewayAck] | None:
         try:
-            reply = await self._node.calls.call(member, _METHOD, [], _TIMEOUT_S)
+            reply = await self._node.peer_rpc.call(member, _METHOD, [], _TIMEOUT_S)
             return [GatewayAck.parse(each) for each in reply]
         except EtcdError as error:
             detach(error)

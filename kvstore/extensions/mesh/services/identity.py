@@ -274,7 +274,7 @@ class IssuanceLedger:
         key = ISSUED_PREFIX + f"{service.namespace}/{service.service}".encode()
         put = rpc_pb2.PutRequest(key=key, value=json.dumps(fields).encode())
         try:
-            await self._node.submit(CommandKind.PUT, serialize(put), MEMBER)
+            await self._node.write_async(CommandKind.PUT, serialize(put), MEMBER)
         except EtcdError as error:
             if error != NO_SPACE:
                 raise

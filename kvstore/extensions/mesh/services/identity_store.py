@@ -49,9 +49,9 @@ class _MemberCaller:
 class AuthorityStore:
     """One member's cached access to the mesh CAs."""
 
-    def __init__(self, node: Node, vault: SecretCipher | None) -> None:
+    def __init__(self, node: Node, cipher: SecretCipher | None) -> None:
         self._keys = AsyncKV(node, _MemberCaller())
-        self._vault = vault
+        self._cipher = cipher
         self._cached: tuple[int, Authorities | None] = 0, None
         """The cached record and its revision."""
 
@@ -65,35 +65,35 @@ class AuthorityStore:
     async def change(self, change: Callable[[Authorities | None], Authorities]) -> Authorities:
         """Replaces the CAs with the result of `change`, which runs in a thread. Writes nothing if
         it returns its argument."""
-        vault = await self._require_vault()
+        cipher = await self._require_vault()
         for _ in range(_ATTEMPTS):
-            revision, before = await self._read(vault)
+            revision, before = await self._read(cipher)
             after = await asyncio.to_thread(change, before)
-            if after is before or await self._write(revision, vault.encrypt(RECORD, after.pack())):
+            if after is before or await self._write(revision, cipher.encrypt(RECORD, after.pack())):
                 return after
         raise _CONTENDED
 
     async def reseal(self) -> int:
         """Re-encrypts the record if it uses an older key. Returns the number of records
         re-encrypted (0 or 1)."""
-        vault = await self._require_vault()
+        cipher = await self._require_vault()
         for _ in range(_ATTEMPTS):
             kv = await self._keys.get(RECORD)
-            if kv is None or key_id(kv.value) in ("", vault.active_key_id):
+            if kv is None or key_id(kv.value) in ("", cipher.active_key_id):
                 return 0
-            record = decrypt_value(vault, kv, _DESCRIPTION)
-            if await self._write(kv.mod_revision, vault.encrypt(RECORD, record)):
+            record = decrypt_value(cipher, kv, _DESCRIPTION)
+            if await self._write(kv.mod_revision, cipher.encrypt(RECORD, record)):
                 return 1
         raise _CONTENDED
 
     async def _require_vault(self) -> SecretCipher:
-        if self._vault is None:
+        if self._cipher is None:
             raise _NO_KEYS
         await load("kvstore.extensions.mesh.services.issuing")
-        await self._vault.reload()
-        return self._vault
+        await self._cipher.reload()
+        return self._cipher
 
-    async def _read(self, vault: SecretCipher) -> tuple[int, Authorities | None]:
+    async def _read(self, cipher: SecretCipher) -> tuple[int, Authorities | None]:
         from kvstore.extensions.mesh.services.authorities import unpack
 
         kv = await self._keys.get(RECORD)
@@ -101,7 +101,7 @@ class AuthorityStore:
         if kv is not None:
             if kv.mod_revision == self._cached[0]:
                 return self._cached
-            record = decrypt_value(vault, kv, _DESCRIPTION)
+            record = decrypt_value(cipher, kv, _DESCRIPTION)
             cached = kv.mod_revision, await asyncio.to_thread(unpack, record)
         self._cached = cached
         return cached

@@ -56,7 +56,7 @@ class ProxyCollector:
             return self.local(service)
         request = list(service or ())
         try:
-            response = await self._node.calls.call(member, _METHOD, request, _RESPONSE_TIMEOUT_S)
+            response = await self._node.peer_rpc.call(member, _METHOD, request, _RESPONSE_TIMEOUT_S)
             return [Proxy.of_packed(each) for each in response]
         except EtcdError as error:
             detach(error)

@@ -140,9 +140,9 @@ class _Traffic:
                     return
                 lease = node.new_lease_id()
                 grant = LeaseGrantRequest(ID=lease, TTL=limits.VIEWER_LEASE_S)
-                await node.submit(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
+                await node.write_async(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
                 put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)
-                await node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                await node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
                 # Store the lease last. If the request were canceled earlier, later requests would
                 # renew a lease that has no key.
                 self._lease = lease

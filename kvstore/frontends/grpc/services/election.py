@@ -30,17 +30,17 @@ class ElectionService(GrpcService):
     @rpc("Campaign")
     async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
         """Waits until the candidate is elected."""
-        keys = AsyncKV(self._node, call)
-        lease = await keys.session(request.lease)
+        store = AsyncKV(self._node, call)
+        lease = await store.session(request.lease)
         key = queue.participant(request.name, lease)
         put = rpc_pb2.PutRequest(key=key, value=request.value, lease=lease)
-        position = await queue.enqueue(keys, put)
+        position = await queue.enqueue(store, put)
         header = position.response.header
         leader = pb.LeaderKey(name=request.name, key=key, rev=position.revision, lease=lease)
         with position.dequeue_on_error():
             if position.before is not None and position.before.value != request.value:
-                header = await _proclaim(keys, leader, request.value)
-            await queue.wait_until_first(keys, request.name + b"/", position.revision)
+                header = await _proclaim(store, leader, request.value)
+            await queue.wait_until_first(store, request.name + b"/", position.revision)
         return pb.CampaignResponse(header=header, leader=leader)
 
     @rpc("Proclaim")
@@ -63,10 +63,10 @@ class ElectionService(GrpcService):
     async def observe(self, request: pb.LeaderRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams the current leader, then each new value and each new leader. Sends nothing while
         there is no leader."""
-        keys = AsyncKV(self._node, call)
+        store = AsyncKV(self._node, call)
         while True:
             try:
-                async with aclosing(_leader_values(keys, request.name + b"/")) as values:
+                async with aclosing(_leader_values(store, request.name + b"/")) as values:
                     async for response in values:
                         yield serialize(response)
             except EtcdError as error:
@@ -84,26 +84,26 @@ class ElectionService(GrpcService):
         return pb.ResignResponse(header=response.header)
 
 
-async def _proclaim(keys: AsyncKV, leader: pb.LeaderKey, value: bytes) -> rpc_pb2.ResponseHeader:
+async def _proclaim(store: AsyncKV, leader: pb.LeaderKey, value: bytes) -> rpc_pb2.ResponseHeader:
     is_leader = queue.created_at(leader.key, leader.rev)
     put = put_op(leader.key, value, lease=leader.lease)
-    response = await keys.txn(rpc_pb2.TxnRequest(compare=[is_leader], success=[put]))
+    response = await store.txn(rpc_pb2.TxnRequest(compare=[is_leader], success=[put]))
     if not response.succeeded:
         raise ELECTION_NOT_LEADER
     return response.header
 
 
-async def _leader_values(keys: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Yields one leader's values until its key is deleted. Waits for a leader if there is none."""
-    response = await keys.range(queue.oldest(prefix))
+    response = await store.range(queue.oldest(prefix))
     if response.kvs:
         header, leader = response.header, response.kvs[0]
         last_revision = header.revision
     else:
-        header, leader = await _first_put(keys, prefix, response.header.revision + 1)
+        header, leader = await _first_put(store, prefix, response.header.revision + 1)
         last_revision = leader.mod_revision
     yield pb.LeaderResponse(header=header, kv=leader)
-    async with aclosing(keys.watch(leader.key, b"", last_revision + 1)) as events:
+    async with aclosing(store.watch(leader.key, b"", last_revision + 1)) as events:
         async for header, event in events:
             if event.type == kv_pb2.Event.DELETE:
                 return
@@ -111,9 +111,9 @@ async def _leader_values(keys: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.Lead
 
 
 async def _first_put(
-    keys: AsyncKV, prefix: bytes, revision: int
+    store: AsyncKV, prefix: bytes, revision: int
 ) -> tuple[rpc_pb2.ResponseHeader, kv_pb2.KeyValue]:
-    watch = keys.watch(prefix, queue.prefix_end(prefix), revision)
+    watch = store.watch(prefix, queue.prefix_end(prefix), revision)
     async with aclosing(watch) as events:
         async for header, event in events:
             if event.type == kv_pb2.Event.PUT:

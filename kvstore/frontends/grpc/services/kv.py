@@ -119,7 +119,7 @@ class KVService:
 
         def done(result: Response | None, error: EtcdError | None) -> None:
             if result is not None:
-                self._node.when_swept(lambda: reply(result, None))
+                self._node.call_after_sweep(lambda: reply(result, None))
             else:
                 reply(result, error)
 

@@ -21,18 +21,18 @@ class LockService(GrpcService):
     async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
         """Waits until the caller holds the lock. Returns immediately if its lease already holds
         it."""
-        keys = AsyncKV(self._node, call)
-        lease_id = await keys.session(request.lease)
+        store = AsyncKV(self._node, call)
+        lease_id = await store.session(request.lease)
         prefix = request.name + b"/"
         key = queue.participant(request.name, lease_id)
         oldest = rpc_pb2.RequestOp(request_range=queue.oldest(prefix))
-        position = await queue.enqueue(keys, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
+        position = await queue.enqueue(store, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
         owner = position.response.responses[1].response_range.kvs
         if not owner or owner[0].create_revision == position.revision:
             return pb.LockResponse(header=position.response.header, key=key)
         with position.dequeue_on_error():
-            await queue.wait_until_first(keys, prefix, position.revision)
-            held = await keys.range(rpc_pb2.RangeRequest(key=key))
+            await queue.wait_until_first(store, prefix, position.revision)
+            held = await store.range(rpc_pb2.RangeRequest(key=key))
         if not held.kvs:
             raise MUTEX_SESSION_EXPIRED
         return pb.LockResponse(header=held.header, key=key)

@@ -29,7 +29,9 @@ class MaintenanceService(GrpcService):
         """Lists the cluster's alarms (GET), or activates or deactivates one through the Raft
         log."""
         if request.action != pb.AlarmRequest.GET:
-            done = await self._node.submit(CommandKind.ALARM, serialize(request), call.principal)
+            done = await self._node.write_async(
+                CommandKind.ALARM, serialize(request), call.principal
+            )
             return self._node.header(done.revision) + done.body
         await self._node.linearize()
         self._interceptors.require_user(call.principal)

@@ -78,11 +78,11 @@ def build_api(
     node: Node,
     registry: RegistryService | None = None,
     logins: LoginConfig | None = None,
-    vault: SecretCipher | None = None,
+    cipher: SecretCipher | None = None,
 ) -> GrpcApi:
     """Creates the core's services of a node, including the registry's if there is one.
 
-    `logins` configures authentication and defaults to etcd's behavior. `vault` decrypts stored
+    `logins` configures authentication and defaults to etcd's behavior. `cipher` decrypts stored
     secrets; without it, secrets are unavailable. Raises BadKeyError if the
     token signing key is unusable.
     """
@@ -90,7 +90,7 @@ def build_api(
     config = logins or LoginConfig()
     interceptors = Interceptors(node, config)
     health = HealthService(node, interceptors)
-    secrets = SecretService(node, interceptors, vault)
+    secrets = SecretService(node, interceptors, cipher)
     members = None
     if registry is not None:
         members = MemberBarrier(node)

@@ -16,8 +16,8 @@ from kvstore.pb import kv_pb2, rpc_pb2
 __all__ = (
     "QueuePosition",
     "created_at",
-    "enqueue",
     "dequeue_txn",
+    "enqueue",
     "oldest",
     "participant",
     "prefix_end",
@@ -60,8 +60,8 @@ def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
 class QueuePosition:
     """A participant's position in the queue."""
 
-    def __init__(self, keys: AsyncKV, key: bytes, response: rpc_pb2.TxnResponse) -> None:
-        self._keys = keys
+    def __init__(self, store: AsyncKV, key: bytes, response: rpc_pb2.TxnResponse) -> None:
+        self._store = store
         self._key = key
         self.response = response
         """The response of the transaction that enqueued the key."""
@@ -78,19 +78,19 @@ class QueuePosition:
         try:
             yield
         except BaseException:
-            self._keys.submit_undo(dequeue_txn(self._key, self.revision))
+            self._store.submit_undo(dequeue_txn(self._key, self.revision))
             raise
 
 
 async def enqueue(
-    keys: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
+    store: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
 ) -> QueuePosition:
     """Writes a participant's key unless it is already queued. The `also` operations run in the same
     transaction."""
 
     def abandoned(late: rpc_pb2.TxnResponse) -> None:
         if late.succeeded:
-            keys.submit_undo(dequeue_txn(put.key, late.header.revision))
+            store.submit_undo(dequeue_txn(put.key, late.header.revision))
 
     read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
     request = rpc_pb2.TxnRequest(
@@ -98,11 +98,11 @@ async def enqueue(
         success=[rpc_pb2.RequestOp(request_put=put), *also],
         failure=[read_existing, *also],
     )
-    return QueuePosition(keys, put.key, await keys.txn(request, abandoned))
+    return QueuePosition(store, put.key, await store.txn(request, abandoned))
 
 
 async def wait_until_first(
-    keys: AsyncKV, prefix: bytes, my_revision: int
+    store: AsyncKV, prefix: bytes, my_revision: int
 ) -> rpc_pb2.ResponseHeader:
     """Waits until no key under the prefix is older than the caller's, and returns the header of the
     confirming read.
@@ -110,7 +110,7 @@ async def wait_until_first(
     Each participant watches only its predecessor, so a release wakes a single waiter.
     """
     while True:
-        response = await keys.range(
+        response = await store.range(
             rpc_pb2.RangeRequest(
                 key=prefix,
                 range_end=prefix_end(prefix),
@@ -122,12 +122,12 @@ async def wait_until_first(
         )
         if not response.kvs:
             return response.header
-        await _wait_deleted(keys, response.kvs[0].key, response.header.revision)
+        await _wait_deleted(store, response.kvs[0].key, response.header.revision)
 
 
-async def _wait_deleted(keys: AsyncKV, key: bytes, revision: int) -> None:
+async def _wait_deleted(store: AsyncKV, key: bytes, revision: int) -> None:
     try:
-        async with aclosing(keys.watch(key, b"", revision)) as events:
+        async with aclosing(store.watch(key, b"", revision)) as events:
             async for _, event in events:
                 if event.type == kv_pb2.Event.DELETE:
                     return

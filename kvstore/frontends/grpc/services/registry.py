@@ -254,11 +254,13 @@ class RegistryApi(GrpcService):
             return data, len(data)
 
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
-        strays = registry.strays(namespace)
-        readable_keys = registry.node.users.readable(call.principal, strays)
+        invalid_keys = registry.invalid_keys(namespace)
+        readable_keys = registry.node.users.readable(call.principal, invalid_keys)
         rest = pb.ListServicesResponse(
             header=self.header(),
-            strays=messages.invalid_entry_messages({key: strays[key] for key in readable_keys}),
+            strays=messages.invalid_entry_messages(
+                {key: invalid_keys[key] for key in readable_keys}
+            ),
         )
         return serialize(rest) + services
 
@@ -349,7 +351,7 @@ class RegistryApi(GrpcService):
             header=self.header(batch.revision),
             is_snapshot=batch.is_snapshot,
             revision=batch.revision,
-            guard=messages.self_preservation_message(batch.guard),
+            guard=messages.self_preservation_message(batch.self_preservation),
         )
         events = b"".join(messages.event_field(4, event) for event in batch.events)
         return serialize(response) + messages.encoded_instances(3, batch.entries) + events
@@ -360,7 +362,7 @@ class RegistryApi(GrpcService):
                 header=self.header(progress.revision),
                 is_progress=True,
                 revision=progress.revision,
-                guard=messages.self_preservation_message(progress.guard),
+                guard=messages.self_preservation_message(progress.self_preservation),
             )
         )
 
@@ -381,7 +383,7 @@ class RegistryApi(GrpcService):
     ) -> pb.EndGuardResponse:
         """Ends self-preservation for a service."""
         service = messages.service_name(request.service)
-        held = await self._registry.end_guard(service, confirm=request.confirm)
+        held = await self._registry.end_self_preservation(service, confirm=request.confirm)
         return pb.EndGuardResponse(header=self.header(), held=held)
 
     @rpc("SetSettings")
@@ -435,8 +437,8 @@ async def _serialize_lookup(result: LookupResult) -> bytes:
     await messages.encode_entries(result.entries)
     body = pb.GetInstancesResponse(
         service_revision=result.service_revision,
-        guard=messages.self_preservation_message(result.guard),
-        strays=messages.invalid_entry_messages(result.strays),
+        guard=messages.self_preservation_message(result.self_preservation),
+        strays=messages.invalid_entry_messages(result.invalid_keys),
         fell_back=result.fell_back,
     )
     return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)

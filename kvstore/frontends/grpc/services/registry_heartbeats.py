@@ -39,7 +39,7 @@ def handle_heartbeat(
             callback(serialize(pb.HeartbeatResponse(header=header(), ttl_s=ttls)), None)
 
     names = [instance_name(each) for each in request.instances]
-    registry.beat(request.leases, names, done, permitted)
+    registry.heartbeat(request.leases, names, done, permitted)
 
 
 class HeartbeatSession(OrderedSession):

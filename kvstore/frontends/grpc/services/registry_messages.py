@@ -339,11 +339,11 @@ def _count(value: Any) -> int:
     return value if type(value) is int and 0 <= value < 1 << 32 else 0
 
 
-def invalid_entry_messages(strays: Mapping[bytes, str]) -> list[Any]:
+def invalid_entry_messages(invalid_keys: Mapping[bytes, str]) -> list[Any]:
     """Returns messages for invalid keys under the registry's prefix, each with the reason."""
     return [
         pb.Stray(key=key.decode("utf-8", "backslashreplace"), problem=problem)
-        for key, problem in sorted(strays.items())
+        for key, problem in sorted(invalid_keys.items())
     ]
 
 
@@ -358,7 +358,7 @@ def summary_message(summary: Summary) -> Any:
         tags=summary.tags,
         versions=summary.versions,
         service_revision=summary.revision,
-        guard=self_preservation_message(summary.guard),
+        guard=self_preservation_message(summary.self_preservation),
     )
 
 

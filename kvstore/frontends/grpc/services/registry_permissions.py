@@ -14,9 +14,9 @@ from kvstore.model.names import (
     NAMESPACES_PREFIX,
     SERVICES_PREFIX,
     ServiceName,
-    guard_key,
     instance_key,
     namespace_key,
+    self_preservation_key,
     service_prefix,
     settings_key,
 )
@@ -76,7 +76,9 @@ REQUIRED_PERMISSIONS: Final[Mapping[str, RequiredPermission]] = {
     "Deregister": RequiredPermission(True, lambda it: _named_range(it.name)),
     "SetStatus": RequiredPermission(True, lambda it: _named_range(it.name)),
     "Drain": RequiredPermission(True, lambda it: _named_range(it.name)),
-    "EndGuard": RequiredPermission(True, lambda it: KeyRange(guard_key(service_name(it.service)))),
+    "EndGuard": RequiredPermission(
+        True, lambda it: KeyRange(self_preservation_key(service_name(it.service)))
+    ),
     "SetSettings": RequiredPermission(
         True, lambda it: KeyRange(settings_key(service_name(it.service)))
     ),

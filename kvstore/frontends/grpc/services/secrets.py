@@ -86,11 +86,11 @@ class SecretService(GrpcService):
         """Re-encrypts all secrets with the newest key. Older keys are then needed only for past
         revisions and backups."""
         cipher = await self._require_cipher()
-        keys = AsyncKV(self._node, call)
+        store = AsyncKV(self._node, call)
         response = pb.ResealResponse(newest_key=cipher.active_key_id)
-        async for kv in keys.scan_prefix(PREFIX, _PAGE):
+        async for kv in store.scan_prefix(PREFIX, _PAGE):
             if key_id(kv.value) not in ("", cipher.active_key_id):
-                await _reseal(keys, cipher, kv)
+                await _reseal(store, cipher, kv)
                 response.resealed += 1
         for other in self.others:
             response.resealed += await other.reseal()
@@ -132,7 +132,7 @@ def _plaintext(cipher: SecretCipher, kv: kv_pb2.KeyValue) -> bytes:
     return decrypt_value(cipher, kv, f"secret {_name(kv)!r}")
 
 
-async def _reseal(keys: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> None:
+async def _reseal(store: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> None:
     """Re-encrypts a secret with the newest key, preserving its lease. Retries with the new value
     after a concurrent write."""
     for _ in range(_ATTEMPTS):
@@ -143,7 +143,7 @@ async def _reseal(keys: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> N
             success=[put_op(kv.key, ciphertext, ignore_lease=True)],
             failure=[reread],
         )
-        response = await keys.txn(change)
+        response = await store.txn(change)
         newer = [] if response.succeeded else response.responses[0].response_range.kvs
         if not newer or key_id(newer[0].value) in ("", cipher.active_key_id):
             return

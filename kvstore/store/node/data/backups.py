@@ -56,52 +56,52 @@ _BEHIND: Final = EtcdError(
 class BackupSource(RaftMember, Protocol):
     """A running member and the state of its disk."""
 
-    space: DiskMonitor
+    disk_monitor: DiskMonitor
 
 
-async def catch_up(running: BackupSource) -> str:
+async def catch_up(runtime: BackupSource) -> str:
     """Waits until the member has applied all entries that were committed before this call.
 
     Returns an empty string, or the reason why a backup may be stale. Raises EtcdError if the member
     has no data yet, or stays behind although the cluster works.
     """
-    core = running.core
-    if running.member_id not in core.machine.members:
+    core = runtime.core
+    if runtime.member_id not in core.machine.members:
         raise _NO_DATA
     deadline = core.clock() + CATCH_UP_TIMEOUT_S
     while True:
-        applied = await _confirm(running)
+        applied = await _confirm(runtime)
         if applied is None:
             # An initial member lists itself from its first start, before it has seen any leader.
             if core.machine.revision <= 1 and not core.machine.cluster_version:
                 raise _NO_DATA
             return _NO_QUORUM
-        if _corrupt(running):
-            await asyncio.wait([applied], timeout=running.timing.election_s)
+        if _corrupt(runtime):
+            await asyncio.wait([applied], timeout=runtime.timing.election_s)
             return _CORRUPT
         if await applied is None:
-            return _CORRUPT if _corrupt(running) else ""
+            return _CORRUPT if _corrupt(runtime) else ""
         if core.clock() >= deadline:
             raise _BEHIND
 
 
-def _corrupt(running: BackupSource) -> bool:
-    return any(alarm == rpc_pb2.CORRUPT for _, alarm in running.core.machine.alarms)
+def _corrupt(runtime: BackupSource) -> bool:
+    return any(alarm == rpc_pb2.CORRUPT for _, alarm in runtime.core.machine.alarms)
 
 
-async def _confirm(running: BackupSource) -> asyncio.Future[EtcdError | None] | None:
+async def _confirm(runtime: BackupSource) -> asyncio.Future[EtcdError | None] | None:
     """Gets a read index from a quorum.
 
     Returns a future that completes when that index is applied, or None if no quorum responds in
     time.
     """
-    clock = running.core.clock
-    deadline = clock() + QUORUM_WAIT_ELECTIONS * running.timing.election_s
-    while not running.space.fenced and (left_s := deadline - clock()) > 0:
+    clock = runtime.core.clock
+    deadline = clock() + QUORUM_WAIT_ELECTIONS * runtime.timing.election_s
+    while not runtime.disk_monitor.fenced and (left_s := deadline - clock()) > 0:
         # Both share one round of heartbeats. Waiting separately distinguishes a lost quorum from a
         # slow member, for which a warning is not enough.
-        confirmed = _read_index(running, applied=False)
-        applied = _read_index(running, applied=True)
+        confirmed = _read_index(runtime, applied=False)
+        applied = _read_index(runtime, applied=True)
         await asyncio.wait([confirmed], timeout=left_s)
         if not confirmed.done():
             break
@@ -113,15 +113,15 @@ async def _confirm(running: BackupSource) -> asyncio.Future[EtcdError | None] | 
     return None
 
 
-def _read_index(running: BackupSource, *, applied: bool) -> asyncio.Future[EtcdError | None]:
+def _read_index(runtime: BackupSource, *, applied: bool) -> asyncio.Future[EtcdError | None]:
     result: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
 
     def ready(error: EtcdError | None) -> None:
         if not result.done():
             result.set_result(error)
 
-    running.core.confirm(ready, applied=applied)
-    running.loop.wake()
+    runtime.core.confirm(ready, applied=applied)
+    runtime.loop.wake()
     return result
 
 
@@ -173,8 +173,8 @@ class _Runtime(StorageContext, BackupSource, Protocol):
 class Backups:
     """The backups in progress on one member."""
 
-    def __init__(self, running: _Runtime, make_worker: Callable[[], Worker]) -> None:
-        self._running = running
+    def __init__(self, runtime: _Runtime, make_worker: Callable[[], Worker]) -> None:
+        self._runtime = runtime
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}
         self._opening: set[asyncio.Task[SnapshotStream]] = set()
@@ -197,14 +197,14 @@ class Backups:
         try:
             marks = self.time_marks
             requested_ms = marks.now_ms() if marks is not None else 0
-            if reason := await catch_up(self._running):
+            if reason := await catch_up(self._runtime):
                 warning = f"the backup may be stale and lack acknowledged writes: {reason}"
                 _LOG.warning("%s", warning)
                 if warn is not None:
                     warn(warning)
-            await self._running.swaps.wait_idle()
+            await self._runtime.swaps.wait_idle()
             # No await from here until the task is registered: the next swap must wait for it.
-            self._running.core.applier.flush()
+            self._runtime.core.applier.flush()
             if marks is not None and not reason:
                 marks.record(requested_ms)
             opening = asyncio.create_task(
@@ -233,7 +233,7 @@ class Backups:
             await asyncio.shield(self._close(opening, worker))
 
     async def _open(self, worker: Worker, time_marks: bytes) -> SnapshotStream:
-        stream = await worker.run(lambda: self._running.opened.files.stream_backup(time_marks))
+        stream = await worker.run(lambda: self._runtime.opened.files.stream_backup(time_marks))
         self._streams[stream] = worker
         return stream
 
@@ -248,7 +248,7 @@ class Backups:
                     del self._streams[stream]
                     stream.stop()
                     await worker.run(stream.close)
-                    self._running.copies.submit(stream.free_space, lambda _value, _error: None)
+                    self._runtime.copies.submit(stream.free_space, lambda _value, _error: None)
         finally:
             self._in_progress -= 1
             await worker.close()
@@ -269,14 +269,14 @@ class Backups:
         await asyncio.gather(*map(self._spool, self._streams))
 
     async def _watch(self, stream: SnapshotStream) -> None:
-        sizes = self._running.opened.files.store_sizes
+        sizes = self._runtime.opened.files.store_sizes
         max_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
         while sizes().total_bytes <= max_bytes:  # noqa: ASYNC110  # growth raises no event
             await asyncio.sleep(BACKUP_GROWTH_CHECK_S)
         await self._spool(stream)
 
     async def _spool(self, stream: SnapshotStream) -> None:
-        files = self._running.opened.files
+        files = self._runtime.opened.files
         worker = self._streams.get(stream)
         if worker is None:
             return  # The backup finished before this task ran.

@@ -49,7 +49,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that the disk monitor uses."""
 
     peers: PeerTransport
-    calls: PeerRpcClient
+    peer_rpc: PeerRpcClient
 
     @property
     def connected_members(self) -> list[int]: ...
@@ -64,8 +64,8 @@ class _Runtime(StorageContext, Protocol):
 class DiskMonitor:
     """Monitors this member's disks, tracks its peers' disk problems, and reacts to both."""
 
-    def __init__(self, running: _Runtime) -> None:
-        self._running = running
+    def __init__(self, runtime: _Runtime) -> None:
+        self._runtime = runtime
         self._problems: frozenset[str] = frozenset()
         self._peer_problems: dict[tuple[str, int], float] = {}
         """The loop time at which each (problem, member) report expires."""
@@ -113,8 +113,8 @@ class DiskMonitor:
                 *(self._notify_peers(each) for each in _PROBLEMS if each in changed)
             )
             spare = self.reevaluate()
-            if spare and self._running.core.is_leader:
-                await self._running.hand_over(spare)
+            if spare and self._runtime.core.is_leader:
+                await self._runtime.hand_over(spare)
                 self.reevaluate()
             await asyncio.sleep(max(next_check - loop.time(), 0))
 
@@ -125,9 +125,9 @@ class DiskMonitor:
         if self._query_started_at is None:
             self._query_started_at = asyncio.get_running_loop().time()
             self._measured.clear()
-            running = self._running
-            running.submit_disk_read(
-                lambda: (running.free_disk_bytes(), running.opened.files.fullest_dir),
+            runtime = self._runtime
+            runtime.submit_disk_read(
+                lambda: (runtime.free_disk_bytes(), runtime.opened.files.fullest_dir),
                 self._on_measured,
             )
 
@@ -163,11 +163,11 @@ class DiskMonitor:
                 _LOG.warning("the disk has recovered")
 
     def _is_stalled(self) -> bool:
-        core, timeout_s = self._running.core, self._running.timing.disk_stall_s
+        core, timeout_s = self._runtime.core, self._runtime.timing.disk_stall_s
         timed_out = (
             self._query_started_at is not None and core.clock() - self._query_started_at > timeout_s
         )
-        return timed_out or core.raft.disk_hangs or core.applier.commit_stalled
+        return timed_out or core.raft.disk_stalled or core.applier.commit_stalled
 
     # ---- reacting --------------------------------------------------------------------------
 
@@ -176,8 +176,8 @@ class DiskMonitor:
 
         Returns the healthy voters if they can continue without this member, or an empty sequence.
         """
-        running = self._running
-        core = running.core
+        runtime = self._runtime
+        core = runtime.core
         now = asyncio.get_running_loop().time()
         self._peer_problems = {
             key: expires_at for key, expires_at in self._peer_problems.items() if expires_at > now
@@ -188,7 +188,7 @@ class DiskMonitor:
         if DISK_SHORT in self._problems:
             self._set_low_on_space(not spare)
         else:
-            able = self._is_majority([*self.others_without(DISK_SHORT), running.member_id])
+            able = self._is_majority([*self.others_without(DISK_SHORT), runtime.member_id])
             self._set_low_on_space(
                 not able and any(kind == DISK_SHORT for kind, _ in self._peer_problems)
             )
@@ -198,13 +198,13 @@ class DiskMonitor:
 
     def others_without(self, *problems: str) -> list[int]:
         """Returns the other connected voters whose disks have none of the given problems."""
-        running = self._running
+        runtime = self._runtime
         return [
             voter
-            for voter in running.core.raft.conf.voters
-            if voter != running.member_id
+            for voter in runtime.core.raft.conf.voters
+            if voter != runtime.member_id
             and not any((problem, voter) in self._peer_problems for problem in problems)
-            and running.peers.active_since(voter) is not None
+            and runtime.peers.active_since(voter) is not None
         ]
 
     @property
@@ -213,7 +213,7 @@ class DiskMonitor:
         return self.others_without(*_PROBLEMS)
 
     def _is_majority(self, members: Sequence[int]) -> bool:
-        voters = self._running.core.raft.conf.voters
+        voters = self._runtime.core.raft.conf.voters
         return sum(voter in members for voter in voters) > len(voters) // 2
 
     def _is_spared_by(self, others: Sequence[int]) -> bool:
@@ -227,7 +227,7 @@ class DiskMonitor:
         if fenced == self.fenced:
             return
         self.fenced = fenced
-        self._running.core.raft.abstain(fenced)
+        self._runtime.core.raft.suppress_campaigns(fenced)
         if fenced:
             _LOG.warning(
                 "this member is fenced until its disk recovers; the other members continue "
@@ -254,13 +254,13 @@ class DiskMonitor:
     # ---- notifying peers -------------------------------------------------------------------
 
     async def _notify_peers(self, problem: str) -> None:
-        others = self._running.connected_members
+        others = self._runtime.connected_members
         await asyncio.gather(*(self._notify_peer(member, problem) for member in others))
 
     async def _notify_peer(self, member_id: int, problem: str) -> None:
-        request = [self._running.member_id, problem in self._problems]
+        request = [self._runtime.member_id, problem in self._problems]
         try:
-            response = await self._running.calls.call(member_id, problem, request, DISK_CHECK_S)
+            response = await self._runtime.peer_rpc.call(member_id, problem, request, DISK_CHECK_S)
             # Older members return no value, and are assumed to reach all others.
             self._can_spare[member_id] = response is not False
         except EtcdError as error:
@@ -284,4 +284,4 @@ class DiskMonitor:
             expires_at = asyncio.get_running_loop().time() + DISK_REPORT_TTL_S
             self._peer_problems[problem, member_id] = expires_at
         self.reevaluate()
-        return self._is_majority([*self.leader_candidates, self._running.member_id])
+        return self._is_majority([*self.leader_candidates, self._runtime.member_id])

@@ -38,7 +38,15 @@ from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import RecoveredLog, Wal
 from kvstore.store.storage.wal_reader import LogReader
-from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Filed, HardState
+from raft.types import (
+    ConfChange,
+    ConfChangeKind,
+    ConfState,
+    Entry,
+    EntryKind,
+    HardState,
+    UnloadedLog,
+)
 
 _LOG = logging.getLogger(__name__)
 _FORCED = 0
@@ -56,7 +64,7 @@ class RaftStartState:
     """The index and term of the entry before `entries`."""
     entries: list[Entry]
     """The entries that are initially in memory. Almost always empty."""
-    filed: Filed | None = None
+    unloaded: UnloadedLog | None = None
     """The part of the log up to `base`, which stays on disk, or None."""
     votes_from_term: int = 0
     """See `raft.config.Config`."""
@@ -108,7 +116,7 @@ def _apply_forced_changes(machine: StateMachine, wal: Wal, recovered: RecoveredL
 
     In any earlier state, this member would accept the members of the history that it has left.
     """
-    for index in reversed(recovered.filed.changes):
+    for index in reversed(recovered.unloaded.changes):
         if machine.applied_index < index <= recovered.hard_state.commit:
             (entry,) = wal.reader.read(index, index, 1)
             if ConfContext.decode(ConfChange.decode(entry.data).context).request_id == _FORCED:
@@ -135,7 +143,7 @@ def _trusted_machine(files: MemberFiles) -> StateMachine | None:
 def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:
     """Returns whether the WAL continues from the state at (index, term)."""
     if index == 0:
-        return recovered.filed.floor == (0, 0)
+        return recovered.unloaded.floor == (0, 0)
     return recovered.term_at(index) == term
 
 
@@ -166,10 +174,10 @@ def _rebuild(
         _LOG.warning("the store was rebuilt from %s", snapshot.path)
         break
     else:
-        if recovered.filed.floor != (0, 0):
+        if recovered.unloaded.floor != (0, 0):
             raise DataDirUnusableError(
                 f"cannot recover this member's state: the WAL in {files.log_dir} starts after "
-                f"index {recovered.filed.floor[0]}, and no intact snapshot in "
+                f"index {recovered.unloaded.floor[0]}, and no intact snapshot in "
                 f"{files.snapshot_dir} reaches that index. {REPLACE}"
             )
         # The WAL was never truncated, so it has all entries.
@@ -204,7 +212,7 @@ def _start(recovered: RecoveredLog, machine: StateMachine, votes_from_term: int)
         machine.conf_state(),
         recovered.last,
         [],
-        recovered.filed,
+        recovered.unloaded,
         votes_from_term,
     )
 
@@ -232,7 +240,7 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     appended and applied, before any of those members can connect.
     """
     own_id = wal.identity.member_id
-    assert start.filed is not None, "expected a recovered log"
+    assert start.unloaded is not None, "expected a recovered log"
     commit = max(start.hard_state.commit, machine.applied_index)
     last = _last_as_member(wal, start, own_id, commit)
     apply_log(machine, wal.reader, last)
@@ -259,10 +267,10 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     if appended:
         _apply(machine, appended)
     _LOG.warning("starting as the only member; removed %d other members", len(changes))
-    floor, terms, _ = start.filed
-    filed = Filed(floor, [first for first in terms if first[0] <= last], [])
-    base = (last, filed.terms[-1][1] if filed.terms else floor[1])
-    return RaftStartState(hard_state, machine.conf_state(), base, appended, filed)
+    floor, terms, _ = start.unloaded
+    unloaded = UnloadedLog(floor, [first for first in terms if first[0] <= last], [])
+    base = (last, unloaded.terms[-1][1] if unloaded.terms else floor[1])
+    return RaftStartState(hard_state, machine.conf_state(), base, appended, unloaded)
 
 
 def _last_as_member(wal: Wal, start: RaftStartState, own_id: int, commit: int) -> int:
@@ -271,8 +279,8 @@ def _last_as_member(wal: Wal, start: RaftStartState, own_id: int, commit: int) -
     An uncommitted removal of this member is dropped, along with all later entries, because this
     member may be the only one left.
     """
-    assert start.filed is not None, "expected a recovered log"
-    for index in start.filed.changes:
+    assert start.unloaded is not None, "expected a recovered log"
+    for index in start.unloaded.changes:
         if index > commit:
             (entry,) = wal.reader.read(index, index, 1)
             change = ConfChange.decode(entry.data)

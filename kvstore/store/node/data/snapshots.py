@@ -59,9 +59,9 @@ class _Runtime(StorageContext, Protocol):
 class Snapshots:
     """Creates, sends and receives the snapshot files of one member."""
 
-    def __init__(self, running: _Runtime) -> None:
-        self._running = running
-        self._files = running.opened.files
+    def __init__(self, runtime: _Runtime) -> None:
+        self._runtime = runtime
+        self._files = runtime.opened.files
         self._create_lock = asyncio.Lock()
         self._copies_held = False
         self._sends: dict[int, asyncio.Task[None]] = {}
@@ -111,7 +111,7 @@ class Snapshots:
             except CopyCanceledError:
                 continue
             except StoreCorruptError as error:
-                self._running.loop.fail(error)
+                self._runtime.loop.fail(error)
             except StorageError as error:
                 # The WAL keeps growing; a later attempt may find enough space.
                 _LOG.error("cannot create a snapshot: %s", error)
@@ -122,19 +122,19 @@ class Snapshots:
 
     def due(self) -> bool:
         """Returns whether a periodic snapshot is due."""
-        running = self._running
+        runtime = self._runtime
         if self._copies_held or not self._files.store_open:
             return False  # The store is being replaced.
         since = self.latest.index if self.latest is not None else 0
-        applied = running.core.applier.applied_index
+        applied = runtime.core.applier.applied_index
         if applied > since and (
             self._needs_second_snapshot(applied) or faults.maybe("snapshot.now")
         ):
             return True
-        config = running.config
+        config = runtime.config
         if applied - since < config.snapshot_count:
             return False
-        grown = running.opened.wal.size_bytes_since(since)
+        grown = runtime.opened.wal.size_bytes_since(since)
         in_use_bytes = self._files.store_sizes().in_use_bytes
         return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
@@ -143,7 +143,7 @@ class Snapshots:
 
         If that file were corrupt, the member would lose its state at the next power failure.
         """
-        floor = self._running.core.raft.floor_index
+        floor = self._runtime.core.raft.floor_index
         usable = [file for file in self._retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
@@ -152,37 +152,37 @@ class Snapshots:
 
         `awaited` means that a follower is waiting for it.
         """
-        running = self._running
+        runtime = self._runtime
         async with self._create_lock:
-            running.core.applier.flush()
+            runtime.core.applier.flush()
             self._files.require_snapshot_space()
-            with running.metrics.backend_snapshot_seconds.time():
-                snapshot = await running.copies.run(
+            with runtime.metrics.backend_snapshot_seconds.time():
+                snapshot = await runtime.copies.run(
                     lambda: self._files.write_snapshot(
-                        running.cluster_id, stop=lambda: self._copies_held, awaited=awaited
+                        runtime.cluster_id, stop=lambda: self._copies_held, awaited=awaited
                     )
                 )
             self.latest = snapshot
             _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
             # A snapshot that was received meanwhile may never be installed, so it replaces none.
-            await running.copies.run(
+            await runtime.copies.run(
                 lambda: self._files.prune(SNAPSHOT_FILES_RETAINED, snapshot.path)
             )
             # Another snapshot may have been received meanwhile.
             self._retained = self._files.snapshots()
             unneeded = self._unneeded()
-            running.core.raft.compact_log(unneeded)
+            runtime.core.raft.compact_log(unneeded)
             try:
-                removed = await running.loop.disk.run(lambda: running.opened.wal.release(unneeded))
+                removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(unneeded))
                 for release in removed:
-                    await running.copies.run(release)
+                    await runtime.copies.run(release)
             except StorageError as error:
-                running.loop.fail(error)
+                runtime.loop.fail(error)
             return snapshot
 
     def _unneeded(self) -> int:
         """Returns the last index that the WAL may release."""
-        raft = self._running.core.raft
+        raft = self._runtime.core.raft
         # A snapshot that was received but not installed may be ahead of the state.
         covered, before = min(min(self._retained).index, raft.applied_index), self._covered
         self._covered = covered
@@ -203,8 +203,8 @@ class Snapshots:
         self._sends[peer_id] = task
 
     async def _send(self, peer_id: int) -> None:
-        running = self._running
-        core = running.core
+        runtime = self._runtime
+        core = runtime.core
         sent: int | None = None
         try:
             before = self.latest
@@ -213,10 +213,10 @@ class Snapshots:
             meta = await self._checked(file, just_made=file != before)
             message = core.raft.snapshot_message(peer_id, meta)
             _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
-            if await running.peers.send_snapshot(peer_id, message, file.path):
+            if await runtime.peers.send_snapshot(peer_id, message, file.path):
                 sent = file.index
         except StoreCorruptError as error:
-            running.loop.fail(error)
+            runtime.loop.fail(error)
         except (StorageError, RaftError, OSError, EOFError, TimeoutError) as error:
             _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
         except Exception:
@@ -229,11 +229,11 @@ class Snapshots:
         # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
         del self._sends[peer_id]
         core.raft.report_snapshot(peer_id, sent)
-        running.loop.wake()
+        runtime.loop.wake()
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
         try:
-            return await self._running.copies.run(
+            return await self._runtime.copies.run(
                 lambda: self._files.check_snapshot(file, just_made=just_made)
             )
         except StorageError:
@@ -255,10 +255,10 @@ class Snapshots:
         return await self.make(awaited=True)
 
     def _is_usable(self, file: SnapshotFile) -> bool:
-        running = self._running
-        if file.index < running.core.raft.floor_index:
+        runtime = self._runtime
+        if file.index < runtime.core.raft.floor_index:
             return False
-        since = running.opened.wal.size_bytes_since(file.index)
+        since = runtime.opened.wal.size_bytes_since(file.index)
         return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
 
     # ---- receiving -------------------------------------------------------------------------
@@ -268,28 +268,28 @@ class Snapshots:
 
         Raises StorageError if it cannot be installed, in which case the sender retries later.
         """
-        running = self._running
-        if meta.index <= running.core.raft.commit_index:
+        runtime = self._runtime
+        if meta.index <= runtime.core.raft.commit_index:
             return
         try:
-            await running.swaps.prepare(meta)
+            await runtime.swaps.prepare(meta)
         except BaseException:
-            running.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+            runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
             raise
 
     def received(self, message: InstallSnapshot, path: Path) -> None:
         """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
         it."""
-        running = self._running
-        running.core.receive([message])
-        running.loop.turn_now()
+        runtime = self._runtime
+        runtime.core.receive([message])
+        runtime.loop.turn_now()
         meta = message.meta
-        if running.core.raft.pending_snapshot == meta:
+        if runtime.core.raft.pending_snapshot == meta:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
         _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
-        running.swaps.discard_prepared(meta)
-        running.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+        runtime.swaps.discard_prepared(meta)
+        runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
 
     def _discard(self, path: Path) -> None:
         """Removes a received snapshot that was not needed. Runs in the copy thread.
@@ -309,5 +309,5 @@ class Snapshots:
         self._retained = self._files.snapshots()
         # A snapshot that was received but never installed may belong to another history, because
         # --force-new-cluster can replace its entries.
-        applied = self._running.core.applier.applied_index
+        applied = self._runtime.core.applier.applied_index
         self.latest = max((file for file in self._retained if file.index <= applied), default=None)

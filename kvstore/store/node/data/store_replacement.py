@@ -39,8 +39,8 @@ class _Runtime(StorageContext, Protocol):
 class StoreSwaps:
     """Serializes store replacements: `install` for Raft, and `defragment` for operators."""
 
-    def __init__(self, running: _Runtime) -> None:
-        self._running = running
+    def __init__(self, runtime: _Runtime) -> None:
+        self._runtime = runtime
         self._lock = asyncio.Lock()
         self._closed = False
         self._prepared: SnapshotMeta | None = None
@@ -72,22 +72,22 @@ class StoreSwaps:
                 await self._extract(meta)
 
     async def _extract(self, meta: SnapshotMeta) -> None:
-        running = self._running
+        runtime = self._runtime
         self._prepared = None
-        running.snapshots.hold_copies()
+        runtime.snapshots.hold_copies()
         try:
-            files = running.opened.files
-            await running.copies.run(lambda: files.extract_store(meta.index, meta.term))
+            files = runtime.opened.files
+            await runtime.copies.run(lambda: files.extract_store(meta.index, meta.term))
         finally:
-            running.snapshots.allow_copies()
+            runtime.snapshots.allow_copies()
         self._prepared = meta
 
     def discard_prepared(self, meta: SnapshotMeta) -> None:
         """Discards the store that was prepared for a snapshot that is not needed."""
         if self._prepared == meta:
             self._prepared = None
-            files = self._running.opened.files
-            self._running.copies.submit(files.drop_next_store, lambda _value, _error: None)
+            files = self._runtime.opened.files
+            self._runtime.copies.submit(files.drop_next_store, lambda _value, _error: None)
 
     async def install(self, persist: Persist) -> None:
         """Installs the received snapshot of `persist`.
@@ -98,36 +98,36 @@ class StoreSwaps:
         3. Rename the new store over the old one. After a crash before this step, recovery finds a
            store that is older than the WAL and rebuilds it.
         """
-        running = self._running
-        core = running.core
+        runtime = self._runtime
+        core = runtime.core
         meta = persist.snapshot
         assert meta is not None
         async with self._lock:
             if self._closed:
                 return  # The snapshot file stays, and the leader will resend what is missing.
-            await running.backups.wait_opened()
+            await runtime.backups.wait_opened()
             core.pause()
             await self._quiesce()
-            files = running.opened.files
+            files = runtime.opened.files
             hard_state = core.hard_state_after_snapshot(persist)
             faults.point("install.before")
             if self._prepared != meta:
                 await self._extract(meta)
             self._prepared = None
-            running.snapshots.hold_copies()
+            runtime.snapshots.hold_copies()
             try:
-                await running.loop.disk.run(
-                    lambda: running.opened.wal.reset(meta.index, meta.term, hard_state)
+                await runtime.loop.disk.run(
+                    lambda: runtime.opened.wal.reset(meta.index, meta.term, hard_state)
                 )
                 faults.point("install.log_reset")
                 machine = await self._replace(files.take_next_store)
             finally:
-                running.snapshots.allow_copies()
+                runtime.snapshots.allow_copies()
             faults.point("install.store_replaced")
             batch = core.installed(persist, machine)
             core.hub.restored()
-            running.snapshots.installed()
-            running.loop.installed(persist, batch)
+            runtime.snapshots.installed()
+            runtime.loop.installed(persist, batch)
             faults.point("install.after")
             _LOG.info("installed snapshot at index %d, term %d", meta.index, meta.term)
 
@@ -138,59 +138,59 @@ class StoreSwaps:
         await asyncio.shield(self._defragment())
 
     async def _defragment(self) -> None:
-        running = self._running
-        files = running.opened.files
+        runtime = self._runtime
+        files = runtime.opened.files
         async with self._lock:
             if self._closed:
                 raise STOPPED
             self._prepared = None  # The copy overwrites the prepared store.
-            await running.backups.detach_from_store()
-            running.core.pause()
+            await runtime.backups.detach_from_store()
+            runtime.core.pause()
             await self._quiesce()
-            machine = running.core.machine
+            machine = runtime.core.machine
             store = files.store
             try:
-                metrics = running.metrics
+                metrics = runtime.metrics
                 with (
                     metrics.defrag_inflight.track_inprogress(),
                     metrics.backend_defrag_seconds.time(),
                 ):
-                    await running.copies.run(files.copy_store)
+                    await runtime.copies.run(files.copy_store)
                     machine = await self._replace(files.take_next_store)
             except StorageError as error:
                 if not files.store_open or files.store is not store:
                     # The old store has been closed, so the swap cannot be rolled back.
-                    running.loop.fail(error)
+                    runtime.loop.fail(error)
                 raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
             finally:
-                running.core.resume(machine)
-                running.core.hub.restored()
-                running.loop.wake()
+                runtime.core.resume(machine)
+                runtime.core.hub.restored()
+                runtime.loop.wake()
 
     async def _quiesce(self) -> None:
         """Waits until no transaction is open, failing reads that exceed the grace period."""
-        core = self._running.core
+        core = self._runtime.core
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _READS_GRACE_S
         while not (core.applier.idle and core.jobs.idle):
             if core.applier.idle and loop.time() > deadline:
                 core.jobs.abandon(TIMEOUT, waiting=False)
                 break
-            self._running.loop.wake()
+            self._runtime.loop.wake()
             await asyncio.sleep(_POLL_S)
         core.hub.restored()  # Makes replaying watchers release their view.
 
     async def _replace(self, make: Callable[[], Store]) -> StateMachine:
         """Runs `make`, which closes the store and opens the next one, in the copy thread."""
-        running = self._running
+        runtime = self._runtime
 
         def replace() -> tuple[Store, StateMachine]:
             store = make()
-            return store, StateMachine(store, running.opened.files.machine_config)
+            return store, StateMachine(store, runtime.opened.files.machine_config)
 
-        files = running.opened.files
+        files = runtime.opened.files
         files.begin_swap()
         # If this fails, the member stops, and reports the old sizes until then.
-        _, machine = await running.copies.run(replace)
+        _, machine = await runtime.copies.run(replace)
         files.end_swap()
         return machine

@@ -122,7 +122,7 @@ async def test_node_records_after_a_catalog_reload(tmp_path: Path) -> None:
             await api.put("catalog/register", {"Node": name, "Address": "10.0.0.1", "ID": name})
         registry = await api.opened.world.leader()
         registry.catalog.load()  # changes are buffered until it completes
-        await registry.node.submit_batch(
+        await registry.node.write_batch_async(
             [
                 BatchItem(node_key("gone"), ANY_REVISION, BatchAction.DELETE),
                 BatchItem(node_key("new"), ANY_REVISION, BatchAction.PUT_KEEP, b'{"id":"kept"}'),

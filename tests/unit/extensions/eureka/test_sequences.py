@@ -115,7 +115,7 @@ async def test_a_python_application(tmp_path: Path) -> None:
         # A thread that outlives `stop` registers once more before the process exits.
         assert (await client.post(later, headers=PYTHON)).status == 204
         name = InstanceName("default", "pyapp", "127.0.0.1:pyapp:9090")
-        while registry.catalog.entry(name) is not None or not registry.catalog.guards:
+        while registry.catalog.entry(name) is not None or not registry.catalog.self_preservation:
             await registry.service.watching.reached(registry.catalog.revision + 1)
         assert await client.put(renewal, headers=PYTHON) == 404
 

@@ -141,7 +141,7 @@ async def test_no_key_change_is_missed(tmp_path: Path) -> None:
         from kvstore.store.node.node import CommandKind
 
         compact = CompactionRequest(revision=node.revision)
-        await node.submit(CommandKind.COMPACT, compact.SerializeToString())
+        await node.write_async(CommandKind.COMPACT, compact.SerializeToString())
         async with listening(opened, "?keys=", last) as stream:
             assert (await stream.next()).data["anew"]
             revision = await put("x", b"")

@@ -31,7 +31,7 @@ class FakeCatalog:
 
     def __init__(self) -> None:
         self.revision = 10
-        self.guards: dict[Any, Any] = {}
+        self.self_preservation: dict[Any, Any] = {}
         self.services: dict[ServiceName, Service] = {}
         for name in NAMES:
             self.put(name, "1")

@@ -103,7 +103,7 @@ async def members(directory: Path, *names: str) -> AsyncIterator[list[Member]]:
             stack.push_async_callback(member.tree.stop)
         await found[0].tree.ready()
         payload = open_session_payload(PREFIX, SESSION, 600_000, 600, b"")
-        await leader.node.submit(CommandKind.ZNODES, payload, MEMBER)
+        await leader.node.write_async(CommandKind.ZNODES, payload, MEMBER)
         yield found
 
 

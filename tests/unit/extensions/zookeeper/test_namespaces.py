@@ -71,7 +71,7 @@ async def grant(member: Member, prefix: bytes, kind: str = "READWRITE") -> None:
 
 async def put_key(member: Member, key: bytes, value: bytes) -> None:
     request = PutRequest(key=key, value=value)
-    await member.node.submit(CommandKind.PUT, request.SerializeToString(), MEMBER)
+    await member.node.write_async(CommandKind.PUT, request.SerializeToString(), MEMBER)
 
 
 @asynccontextmanager

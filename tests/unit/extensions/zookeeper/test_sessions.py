@@ -210,7 +210,7 @@ async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_pat
         with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
             await until(lambda: endless_cleanup.called, 30)
             revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
-            await tree.node.submit(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+            await tree.node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
             assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
 
 
@@ -314,7 +314,7 @@ async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> No
         await leader.tree.write([Create("/b")])
         if compacted:
             request = rpc_pb2.CompactionRequest(revision=leader.tree.revision)
-            await leader.tree.node.submit(CommandKind.COMPACT, request.SerializeToString())
+            await leader.tree.node.write_async(CommandKind.COMPACT, request.SerializeToString())
         forget_log(leader.tree.node)
         nodes.network.cuts.clear()
         if compacted:

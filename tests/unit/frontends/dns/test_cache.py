@@ -86,7 +86,7 @@ async def test_cached_responses_match_uncached_under_random_changes(tmp_path: Pa
         for step in range(100):
             if step % 20 == 19:  # as when a snapshot is installed
                 leader.catalog.load()
-            await leader.node.submit_batch([random_change(rng)])
+            await leader.node.write_batch_async([random_change(rng)])
             await leader.catalog.wait_in_sync()
             auth = users("finder", enabled=step % 17 > 14, name="dns" if step < 80 else "other")
             for harness in both:

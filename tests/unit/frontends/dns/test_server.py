@@ -350,7 +350,7 @@ async def test_drained_instances_are_omitted_and_ttl_is_0(tmp_path: Path) -> Non
             item = BatchItem(
                 instance_key(one.name), ANY_REVISION, BatchAction.PUT_KEEP, encode(draining)
             )
-            await leader.node.submit_batch([item])
+            await leader.node.write_batch_async([item])
             response = await client.udp()
             assert [(each.ttl, str(each[0])) for each in response.answer] == [(0, "10.0.0.3")]
 

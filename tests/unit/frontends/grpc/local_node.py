@@ -71,7 +71,7 @@ class LocalUsers(Users):
 
     async def _allow(self, _feature: str) -> None:
         features = features_payload({"auth": KNOWN["auth"]}, [MEMBER_ID])
-        await self._node.submit(CommandKind.FEATURES, features)
+        await self._node.write_async(CommandKind.FEATURES, features)
 
 
 class LocalNode:
@@ -108,7 +108,7 @@ class LocalNode:
             on_behind=self._behind,
         )
         self.metrics = Metrics()
-        self.calls = SimpleNamespace(call=AsyncMock(return_value=None))
+        self.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),
@@ -157,7 +157,9 @@ class LocalNode:
         else:
             self._write(kind, payload, done, principal)
 
-    async def submit(self, kind: int, payload: bytes, principal: Principal | None = None) -> Any:
+    async def write_async(
+        self, kind: int, payload: bytes, principal: Principal | None = None
+    ) -> Any:
         return await awaited(lambda done: self.write(kind, payload, done, principal))
 
     def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
@@ -203,7 +205,7 @@ class LocalNode:
 
         self._read(reading, done)
 
-    async def reading(self, start: Callable[[StateView], Job[T]], *, linearizable: bool) -> T:
+    async def read_async(self, start: Callable[[StateView], Job[T]], *, linearizable: bool) -> T:
         with self.machine.view() as view:
             return run(start(view))
 
@@ -348,7 +350,7 @@ class LocalNode:
     async def defragment(self) -> None:
         pass
 
-    def when_swept(self, done: Callable[[], None]) -> None:
+    def call_after_sweep(self, done: Callable[[], None]) -> None:
         while not self.machine.sweep(100):
             pass
         done()

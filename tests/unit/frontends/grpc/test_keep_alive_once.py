@@ -116,7 +116,7 @@ async def collect(client: GoClient, count: int) -> list[int | str]:
 
 async def grant_as_member(node: Node, ttl_s: int) -> int:
     request = rpc_pb2.LeaseGrantRequest(ID=node.new_lease_id(), TTL=ttl_s)
-    await node.submit(CommandKind.LEASE_GRANT, request.SerializeToString(), MEMBER)
+    await node.write_async(CommandKind.LEASE_GRANT, request.SerializeToString(), MEMBER)
     return int(request.ID)
 
 
@@ -195,7 +195,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
             if step == "attach":
                 attached = not attached
                 put = rpc_pb2.PutRequest(key=b"other", lease=lease if attached else 0)
-                await writer.node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                await writer.node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
             elif step == "login":
                 token = await writer.logins.log_in("al", "al", "")
             elif granted := not granted:
@@ -223,7 +223,7 @@ async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) 
         node = clients[0].node
         short, long, forbidden = [await grant_as_member(node, ttl_s) for ttl_s in (500, 600, 700)]
         put = rpc_pb2.PutRequest(key=b"other", lease=forbidden)
-        await node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
+        await node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
         for client in clients:
             assert await client.keep_alive_once(short, token) == 500
             for _ in range(RENEWAL_BATCH // 4):  # more than one batch
@@ -240,9 +240,9 @@ async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path
     async with running(tmp_path, "a", "b", "c") as nodes:
         (leader, follower, _), token = await enable_auth(nodes)
         expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
-        leader.node.expiring([expiring])  # Its renewal waits for the revocation.
+        leader.node.mark_expiring([expiring])  # Its renewal waits for the revocation.
         leader.send(expiring, {"token": token})
-        await until(lambda: leader.node.running.core.lessor._waiting)
+        await until(lambda: leader.node.runtime.core.lessor._waiting)
         assert await leader.keep_alive_once(lease, token) == 600
         await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
         assert await leader.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
@@ -254,13 +254,13 @@ async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) ->
         (leader, follower, _), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 600)
         assert await leader.keep_alive_once(lease, token) == 600
-        applier = leader.node.running.core.applier
+        applier = leader.node.runtime.core.applier
         applier._paused = True
         await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
         leader.send(lease, {"token": token})
         assert not leader.receive()
         applier._paused = False
-        leader.node.running.loop.wake()
+        leader.node.runtime.loop.wake()
         assert await until(leader.receive) == [INVALID_AUTH_TOKEN.message]
 
 
@@ -272,7 +272,7 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         (leader, follower, _), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 2)
         assert await follower.keep_alive_once(lease, token) == 2
-        jobs = follower.node.running.core.jobs
+        jobs = follower.node.runtime.core.jobs
         jobs.paused = True
         follower.send(lease, {"token": token})
         await asyncio.sleep(4)
@@ -281,7 +281,7 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         follower.cancel()
         await until(lambda: lease not in leader.node.machine.leases)
         jobs.paused = False
-        follower.node.running.loop.wake()
+        follower.node.runtime.loop.wake()
         await until(lambda: not follower.node.renewals._pending)
 
 
@@ -290,7 +290,7 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader_of_all()
         lease = await grant(leader, 600)
-        lifetime_s = leader.running.timing.confirmed_s
+        lifetime_s = leader.runtime.timing.confirmed_s
         await leader.linearize()
         # Real time passes too, so a busy host may let single confirmations expire.
         longest = streak = 0
@@ -319,7 +319,7 @@ async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_
         lease = await grant_as_member(old.node, 600)
         assert await old.keep_alive_once(lease, token) == 600
         # A paused virtual machine receives nothing, and may see no time pass.
-        core = old.node.running.core
+        core = old.node.runtime.core
         paused_at, paused_wall = core.rounds.confirmed_at, core.rounds._confirmed_wall
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(core, "clock", lambda: paused_at)

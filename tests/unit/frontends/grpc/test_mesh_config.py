@@ -40,7 +40,9 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
             "v3",
             "v4",
         ]
-        await registry.node.submit_batch([BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)])
+        await registry.node.write_batch_async(
+            [BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)]
+        )
         assert len((await source.snapshot()).policies.documents) == 4
         # A full reload gives the same configuration and notifies subscribers.
         registry.catalog.load()

@@ -63,7 +63,7 @@ class Frontend:
 
 async def put(node: Node, key: bytes, principal: Principal | None = None) -> int:
     request = rpc_pb2.PutRequest(key=key).SerializeToString()
-    return int((await node.submit(CommandKind.PUT, request, principal)).revision)
+    return int((await node.write_async(CommandKind.PUT, request, principal)).revision)
 
 
 async def change(
@@ -143,14 +143,14 @@ async def test_lagging_member_catches_up_before_changing_the_first_user(
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
-        late.running.core.applier._paused = True
+        late.runtime.core.applier._paused = True
         await change(leader, AuthChange.USER_ADD, name="root")
         granting = asyncio.create_task(
             change(late, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         )
         await asyncio.sleep(0.02)
-        late.running.core.applier._paused = False
-        late.running.loop.wake()
+        late.runtime.core.applier._paused = False
+        late.runtime.loop.wake()
         await granting
         assert leader.users.state.is_admin("root")
 
@@ -204,7 +204,7 @@ async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> N
         token = await frontend.log_in("al")
         root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
         await behind.put(token)
-        applier = late.running.core.applier
+        applier = late.runtime.core.applier
         applier._paused = True
         await change(leader, AuthChange.USER_DELETE, root, name="al")
         writing = asyncio.create_task(behind.put(token))
@@ -216,7 +216,7 @@ async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> N
         await asyncio.sleep(0.05)
         assert "al" in late.users.state.users
         applier._paused = False
-        late.running.loop.wake()
+        late.runtime.loop.wake()
         for task in (writing, reading):
             with pytest.raises(EtcdError) as refused:
                 await task
@@ -235,7 +235,7 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
         for node in nodes.by_name.values():
             assert await keep_alive(node, lease) == 600
             assert await awaited(lambda done, node=node: node.renew_leases([lease], done)) == [600]
-        appliers = [node.running.core.applier for node in (leader, late)]
+        appliers = [node.runtime.core.applier for node in (leader, late)]
         for applier in appliers:
             applier._paused = True
         await other.users.change(AuthChange.ENABLE, b"", None)
@@ -245,7 +245,7 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
         assert leader.try_renew(lease) == 0
         assert not any(task.done() for task in pending), "the leader has not applied the change yet"
         appliers[0]._paused = False
-        leader.running.loop.wake()
+        leader.runtime.loop.wake()
         for refused in await asyncio.gather(*pending, return_exceptions=True):
             assert refused == USER_EMPTY
         assert not late.users.state.enabled
@@ -257,7 +257,7 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
             assert found == 600, "already authorized by the receiving member"
             assert node.try_renew(lease) == 0
         appliers[1]._paused = False
-        late.running.loop.wake()
+        late.runtime.loop.wake()
 
 
 @on_loop
@@ -268,10 +268,10 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         await add(leader, Frontend(leader), "root", "root")
         lease = await grant(leader, 600)
         request = rpc_pb2.PutRequest(key=b"leased", lease=lease).SerializeToString()
-        await leader.submit(CommandKind.PUT, request)
+        await leader.write_async(CommandKind.PUT, request)
         await late.linearize()
         calls = InProcessCalls(build_api(late, None, CONFIG).table)
-        applier = late.running.core.applier
+        applier = late.runtime.core.applier
         applier._paused = True
         await leader.users.change(AuthChange.ENABLE, b"", None)
         times = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
@@ -284,7 +284,7 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         await asyncio.sleep(0.05)
         assert not late.users.state.enabled
         applier._paused = False
-        late.running.loop.wake()
+        late.runtime.loop.wake()
         assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
 
 
@@ -300,7 +300,7 @@ async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> Non
         await frontend.put(token)
         await asyncio.gather(*(node.stop() for node in others))
         await until(lambda: not left.leader_id)
-        left.running.core.rounds._timeout_s = 0.5
+        left.runtime.core.rounds._timeout_s = 0.5
         logging_in = asyncio.create_task(frontend.log_in("al"))
         caller = Call(token)
         caller.principal = await frontend.authenticator.wait(caller)

@@ -69,7 +69,7 @@ class Nodes:
         cluster = self.urls(*names)
         nodes = await asyncio.gather(*(self.start(name, cluster, **more) for name in names))
         if all(_waits_for_election_timeout(node) for node in nodes):
-            first = nodes[0].running
+            first = nodes[0].runtime
             first.core.raft.campaign()
             first.loop.wake()
         await self.leader_of_all()
@@ -111,8 +111,8 @@ def _waits_for_election_timeout(node: Node) -> bool:
     While one member is slow to start, the others hold an election. A second campaign would unseat
     its winner, because the late member grants any pre-vote.
     """
-    raft = node.running.core.raft
-    return raft.role is Role.FOLLOWER and not raft.leader_id and not node.running._campaigns_first
+    raft = node.runtime.core.raft
+    return raft.role is Role.FOLLOWER and not raft.leader_id and not node.runtime._campaigns_first
 
 
 @asynccontextmanager
@@ -143,13 +143,13 @@ async def until(condition: Callable[[], Any], timeout_s: float = 8.0) -> Any:
 
 async def put(node: Node, key: bytes, value: bytes = b"v", lease: int = 0) -> int:
     request = rpc_pb2.PutRequest(key=key, value=value, lease=lease)
-    result = await node.submit(CommandKind.PUT, request.SerializeToString())
+    result = await node.write_async(CommandKind.PUT, request.SerializeToString())
     return int(result.revision)
 
 
 def forget_log(node: Node) -> None:
     """Compacts the log, so that a member that lacks an applied entry needs a snapshot."""
-    raft = node.running.core.raft
+    raft = node.runtime.core.raft
     raft.compact_log(raft.applied_index)
 
 
@@ -162,7 +162,7 @@ async def get(node: Node, key: bytes, **fields: Any) -> Any:
 async def grant(node: Node, ttl: int) -> int:
     lease_id = node.new_lease_id()
     request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl)
-    await node.submit(CommandKind.LEASE_GRANT, request.SerializeToString())
+    await node.write_async(CommandKind.LEASE_GRANT, request.SerializeToString())
     return lease_id
 
 

@@ -60,12 +60,12 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, follower = await follower_of(nodes)
         await follower.linearize()
-        follower.running.core.pause()
+        follower.runtime.core.pause()
         await put(leader, b"acknowledged")
         saving = asyncio.create_task(save(follower, tmp_path))
         await asyncio.sleep(15)  # Longer than the quorum wait and the read timeout.
-        follower.running.core.resume(follower.machine)
-        follower.running.loop.wake()
+        follower.runtime.core.resume(follower.machine)
+        follower.runtime.loop.wake()
         assert await saving == ({b"acknowledged"}, [])
 
 
@@ -73,7 +73,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
 async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, follower = await follower_of(nodes)
-        follower.running.core.pause()
+        follower.runtime.core.pause()
         await put(leader, b"acknowledged")
         with pytest.raises(EtcdError, match="did not catch up"):
             await save(follower, tmp_path)
@@ -97,7 +97,7 @@ async def test_under_a_corrupt_alarm_the_backup_has_a_warning(tmp_path: Path) ->
         node = nodes.by_name["a"]
         await put(node, b"k")
         alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm=rpc_pb2.CORRUPT)
-        await node.submit(CommandKind.ALARM, alarm.SerializeToString())
+        await node.write_async(CommandKind.ALARM, alarm.SerializeToString())
         keys, (warning,) = await save(node, tmp_path)
         assert keys == {b"k"}
         assert "CORRUPT" in warning
@@ -121,7 +121,7 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        async with blocked(node.running.opened.files, "stream_backup") as reached:
+        async with blocked(node.runtime.opened.files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
             await until(reached)
             defragmenting = asyncio.create_task(node.defragment())
@@ -135,7 +135,7 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
 async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        files, closed = node.running.opened.files, threading.Event()
+        files, closed = node.runtime.opened.files, threading.Event()
         files._clear_stale_readers = closed.set  # type: ignore[method-assign]
         async with blocked(files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
@@ -143,7 +143,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
             saving.cancel()
         await asyncio.wait([saving])
         assert closed.is_set()
-        assert not node.running.backups._streams
+        assert not node.runtime.backups._streams
 
 
 @pytest.mark.parametrize("cause", ["defragmentation", "cancelled defragmentation", "snapshot"])
@@ -156,7 +156,7 @@ async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
             await leader.member_add(["http://b:2380"], True)
             forget_log(leader)
             node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
-        async with blocked(node.running.opened.files, "open_store") as reached:
+        async with blocked(node.runtime.opened.files, "open_store") as reached:
             if cause != "snapshot":
                 defragmenting = asyncio.create_task(node.defragment())
             await until(reached)

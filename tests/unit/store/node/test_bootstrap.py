@@ -198,7 +198,7 @@ async def test_unsafe_no_fsync_disables_all_syncs(
         async with running(tmp_path, "a", unsafe_no_fsync=unsafe) as nodes:
             node = nodes.by_name["a"]
             await put(node, b"k")
-            await node.running.snapshots.make()
+            await node.runtime.snapshots.make()
     assert set(waits) == (set() if unsafe else {"file", "directory"})
 
 
@@ -310,10 +310,10 @@ async def test_directory_with_only_snapshot_and_wal_starts(tmp_path: Path) -> No
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        files = node.running.opened.files
-        node.running.core.applier.flush()
+        files = node.runtime.opened.files
+        node.runtime.core.applier.flush()
         taken = await asyncio.to_thread(files.write_snapshot, node.cluster_id)
-        identity = node.running.opened.wal.identity
+        identity = node.runtime.opened.wal.identity
     member = tmp_path / "a" / "member"
     shutil.rmtree(member / "db")
     shutil.rmtree(member / "wal")
@@ -335,7 +335,7 @@ async def test_request_ids_are_not_reused_after_the_clock_is_set_back(
     node = (await nodes.start_all("a"))[0]
     for number in range(50):
         await put(node, b"old%d" % number)
-    await node.running.stop(clean=False)
+    await node.runtime.stop(clean=False)
     simulate_reboot(tmp_path / "a")
     node = await nodes.start("a", nodes.urls("a"))
     keys = [b"new%d" % number for number in range(50)]
@@ -373,7 +373,7 @@ async def test_force_new_cluster_after_power_loss_keeps_the_last_write(
     leader = await nodes.leader()
     await put(leader, b"k")
     for node in nodes.by_name.values():
-        await node.running.stop(clean=False)
+        await node.runtime.stop(clean=False)
     name = leader.config.name
     simulate_reboot(tmp_path / name)
     nodes = Nodes(tmp_path)
@@ -394,7 +394,7 @@ async def test_member_with_an_uncommitted_removal_can_force_a_new_cluster(
     nodes.network.without_commit_updates.add(other.member_id)
     await leader.member_remove(other.member_id)
     for node in nodes.by_name.values():
-        await node.running.stop(clean=False)
+        await node.runtime.stop(clean=False)
     simulate_reboot(tmp_path / other.config.name)
     nodes = Nodes(tmp_path)
     urls = nodes.urls("a", "b")
@@ -503,7 +503,7 @@ async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
     settings = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
     async with running(tmp_path, "a", snapshot_min_wal_bytes=100_000, **settings) as nodes:
         node = nodes.by_name["a"]
-        snapshots: Snapshots = node.running.snapshots
+        snapshots: Snapshots = node.runtime.snapshots
         first = snapshots.latest
         for number in range(200):
             await put(node, b"k%d" % number, bytes(10_000))
@@ -537,7 +537,7 @@ async def test_crash_during_snapshot_install_loses_nothing(
         def crash(*_: object) -> None:
             raise OSError(5, "the process is killed here")
 
-        back.running.opened.files.take_next_store = crash  # type: ignore[method-assign,assignment]
+        back.runtime.opened.files.take_next_store = crash  # type: ignore[method-assign,assignment]
         assert (await asyncio.wait_for(back.wait_stopped(), 5)).fatal
         await back.stop()
         again = await nodes.start(name, nodes.urls("a", "b", "c"))

@@ -44,9 +44,9 @@ def counted(leader: Node) -> tuple[int, int]:
 
 def damage(node: Node, place: int) -> None:
     """Corrupts one revision in the store."""
-    node.running.core.applier.flush()
-    txn = node.running.store.write()
-    key, value = list(node.running.store.read().scan("revisions"))[place]
+    node.runtime.core.applier.flush()
+    txn = node.runtime.store.write()
+    key, value = list(node.runtime.store.read().scan("revisions"))[place]
     txn.put("revisions", key, value + b"\x28\x01")
     txn.commit()
 
@@ -55,7 +55,7 @@ def damage(node: Node, place: int) -> None:
 async def test_single_member_skips_hashing(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
-        leader.reading = None  # type: ignore[assignment,method-assign]
+        leader.read_async = None  # type: ignore[assignment,method-assign]
         await leader.background_tasks.corruption_checker.run()
         assert counted(leader) == (0, 0)
 
@@ -103,7 +103,7 @@ async def test_concurrent_compactions_raise_no_alarm(tmp_path: Path) -> None:
         while not comparing.done():
             await put(leader, b"7")
             request = rpc_pb2.CompactionRequest(revision=leader.revision)
-            await leader.submit(CommandKind.COMPACT, request.SerializeToString())
+            await leader.write_async(CommandKind.COMPACT, request.SerializeToString())
         await comparing
         assert sum(counted(leader)) == 2
         assert leader.alarms() == []

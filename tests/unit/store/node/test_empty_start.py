@@ -107,7 +107,7 @@ async def test_leader_admits_a_late_initial_member(tmp_path: Path) -> None:
         await put(leader, b"k")
         term = leader.term
         late = await within(5, nodes.start("c", nodes.urls(*"abc")))
-        hard_state = late.running.opened.start.hard_state
+        hard_state = late.runtime.opened.start.hard_state
         assert hard_state.term >= term
         assert hard_state.vote == late.member_id, "it may already have voted in that term"
         assert (await get(late, b"k")).count == 1
@@ -120,12 +120,12 @@ async def test_member_without_log_entries_is_treated_as_empty(tmp_path: Path) ->
     nodes = Nodes(tmp_path)
     async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
-        b.node.running.core.raft.abstain(True)
-        a.node.running.core.raft.abstain(True)
+        b.node.runtime.core.raft.suppress_campaigns(True)
+        a.node.runtime.core.raft.suppress_campaigns(True)
         await b.node.stop()
         lose_disk(nodes, "b")
-        assert a.node.running.core.raft.last_index == 1
-        a.node.running.core.raft.abstain(False)
+        assert a.node.runtime.core.raft.last_index == 1
+        a.node.runtime.core.raft.suppress_campaigns(False)
         await within(5, nodes.start("c", nodes.urls(*"abc")))
         await put(await nodes.leader(), b"k")
         await nodes.stop_all()
@@ -225,7 +225,7 @@ async def test_member_with_unpublished_client_urls_may_still_have_started(tmp_pa
             await until(lambda: "a leader to confirm" in back.node.waits_for)
             again = await nodes.start(leader.config.name, nodes.urls(*"abc"))
             await within(10, back.start)
-            hard_state = back.node.running.opened.start.hard_state
+            hard_state = back.node.runtime.opened.start.hard_state
             assert hard_state.vote == back.node.member_id
             assert hard_state.term >= min(again.term, lagging.term)
             await until(lambda: back.node.revision == again.revision)
@@ -460,9 +460,9 @@ async def test_only_the_lowest_id_starts_the_first_election(tmp_path: Path) -> N
     try:
         lowest, *others = sorted(members, key=lambda node: node.member_id)
         for node in (*others, lowest):
-            node.running._campaigns_first = True
-            node.running._advance_election()
-        assert [node.running.core.raft.role for node in others] == [Role.FOLLOWER] * 2
+            node.runtime._campaigns_first = True
+            node.runtime._advance_election()
+        assert [node.runtime.core.raft.role for node in others] == [Role.FOLLOWER] * 2
         assert await nodes.leader_of_all() is lowest
     finally:
         await nodes.stop_all()

@@ -29,7 +29,7 @@ async def test_each_event_loop_stall_is_counted_once(tmp_path: Path, works: bool
         before = long_turns(node)
         for _ in range(10):
             if works:
-                node.running.loop.wake()
+                node.runtime.loop.wake()
             loop.leaps.leapt_s += 0.3
             await asyncio.sleep(1)
         # On a busy host, real stalls may add to the count.

@@ -73,7 +73,7 @@ async def test_full_disk_during_store_rebuild_is_recoverable(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
-        await node.running.stop(clean=False)
+        await node.runtime.stop(clean=False)
         simulate_reboot(tmp_path / "a")
         for point in ("rebuild.piece", "swap.after_rename", "store.after_mark"):
             arm(f"{point}=enospc:1")
@@ -97,11 +97,11 @@ async def test_corrupt_store_stops_the_member_even_if_it_cannot_be_moved(
         await put(node, b"k", b"1")
         if fault:
             arm(fault)
-        node.running.loop.fail(StoreCorruptError(store_path(tmp_path / "a"), "a record", "damaged"))
+        node.runtime.loop.fail(StoreCorruptError(store_path(tmp_path / "a"), "a record", "damaged"))
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.STORE
         assert said in reason.message
-        assert not node.running.snapshots.due(), "a snapshot would copy the corruption"
+        assert not node.runtime.snapshots.due(), "a snapshot would copy the corruption"
         await node.stop()
         faults.install(None)
         node = await start_again(nodes)
@@ -117,14 +117,14 @@ async def test_corruption_copied_into_a_snapshot_is_detected(
         node = nodes.by_name["a"]
         for number in range(100):
             await put(node, b"k%d" % number, b"value %d " % number * 20)
-        await node.running.snapshots.make()
+        await node.runtime.snapshots.make()
         await put(node, b"later", b"1")
         await node.stop()
         store = store_path(tmp_path / "a")
         store.write_bytes(store.read_bytes().replace(b"value 50 value 50", b"value 50 valve 50"))
 
         node = await start_again(nodes)
-        copied = await node.running.snapshots.make()
+        copied = await node.runtime.snapshots.make()
         await put(node, b"last", b"1")
         reading = asyncio.ensure_future(get(node, b"k50"))
         assert (await node.wait_stopped()).kind is StopKind.STORE

@@ -47,7 +47,7 @@ async def assert_rejected(sender: Node, target: Node) -> None:
     for purpose in (*Purpose, *Purpose):
         with pytest.raises(PeerRejectedError, match="history is not verified"):
             await dialer.dial(url, target.member_id, purpose, OutboundConnection())
-        await asyncio.gather(*target.running._peer_history._checks.values())
+        await asyncio.gather(*target.runtime._peer_history._checks.values())
 
 
 @pytest.mark.parametrize("origin", ["first member", "initial members"])
@@ -75,11 +75,11 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
             await assert_rejected(old.by_name["e"], node)
 
         # After a power loss, the store is rebuilt from a state that still has the old members.
-        await survivor.running.stop(clean=False)
+        await survivor.runtime.stop(clean=False)
         simulate_reboot(tmp_path / "a")
         survivor = await new.start("a", old.urls(*"abc"))
-        assert len(survivor.running.opened.machine.removed_members) == 2
-        assert not {member.name for member in survivor.running.opened.seeds} & {"b", "c"}
+        assert len(survivor.runtime.opened.machine.removed_members) == 2
+        assert not {member.name for member in survivor.runtime.opened.seeds} & {"b", "c"}
         await assert_rejected(old.by_name["d"], survivor)
         await new.leader_of_all()
         for node in new.by_name.values():

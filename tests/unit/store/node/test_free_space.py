@@ -27,7 +27,7 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def free(node: Node, size: int) -> None:
-    node.running.free_disk_bytes = lambda: size
+    node.runtime.free_disk_bytes = lambda: size
 
 
 def fill(node: Node) -> None:
@@ -50,7 +50,7 @@ async def put_error(node: Node) -> EtcdError | None:
 
 
 async def read(node: Node, *, linearizable: bool) -> int:
-    return await node.reading(lambda view: iter_revision(view), linearizable=linearizable)
+    return await node.read_async(lambda view: iter_revision(view), linearizable=linearizable)
 
 
 def iter_revision(view):
@@ -81,9 +81,9 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
             await read(short, linearizable=True)
         assert await read(short, linearizable=False) < await read(others[0], linearizable=True)
         assert short.status().errors == [errors.MEMBER_FENCED.message]
-        applied = short.running.core.raft.last_index
+        applied = short.runtime.core.raft.last_index
         await put(others[0], b"more")
-        assert short.running.core.raft.last_index == applied, "the fenced member appended an entry"
+        assert short.runtime.core.raft.last_index == applied, "the fenced member appended an entry"
         # Slightly more space is not enough. With enough space, it rejoins automatically.
         free(short, MIN_FREE_DISK_BYTES + 1)
         await asyncio.sleep(0.2)
@@ -108,13 +108,16 @@ async def test_fenced_member_votes_when_the_leader_is_lost(tmp_path: Path) -> No
         del nodes.by_name[next(name for name, n in nodes.by_name.items() if n is leader)]
         await until(lambda: other.leader_id and short.leader_id and not short.fenced)
         for node in (short, other):
-            await until(lambda node=node: node.running.space.low_on_space)
+            await until(lambda node=node: node.runtime.disk_monitor.low_on_space)
             assert await put_error(node) == errors.DISK_SPACE_LOW
             assert await read(node, linearizable=True) == leader.revision
             assert node.status().errors == [errors.DISK_SPACE_LOW.message]
         empty(short)
         await until(
-            lambda: not short.running.space.low_on_space and not other.running.space.low_on_space
+            lambda: (
+                not short.runtime.disk_monitor.low_on_space
+                and not other.runtime.disk_monitor.low_on_space
+            )
         )
         assert await put_error(other) is None
 
@@ -129,12 +132,14 @@ async def test_fenced_member_rejoins_while_the_others_are_partitioned(tmp_path: 
         link = frozenset((leader.member_id, other.member_id))
         nodes.network.cuts.add(link)
         await until(lambda: not short.fenced and short.leader_id)
-        await until(lambda: all(n.running.space.low_on_space for n in nodes.by_name.values()))
+        await until(
+            lambda: all(n.runtime.disk_monitor.low_on_space for n in nodes.by_name.values())
+        )
         assert await put_error(short) == errors.DISK_SPACE_LOW
         assert await read(short, linearizable=True) == short.revision
         nodes.network.cuts.discard(link)
         await until(lambda: short.fenced)
-        await until(lambda: not other.running.space.low_on_space)
+        await until(lambda: not other.runtime.disk_monitor.low_on_space)
 
 
 @on_loop
@@ -143,12 +148,12 @@ async def test_single_member_rejects_writes_until_space_is_freed(tmp_path: Path)
         node = nodes.by_name["a"]
         await put(node, b"k")
         fill(node)
-        await until(lambda: node.running.space.low_on_space)
+        await until(lambda: node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) == errors.DISK_SPACE_LOW
         assert await read(node, linearizable=True) == node.revision
         assert not node.alarms()
         empty(node)
-        await until(lambda: not node.running.space.low_on_space)
+        await until(lambda: not node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) is None
 
 
@@ -158,14 +163,14 @@ async def test_two_of_three_members_are_low_on_space(tmp_path: Path) -> None:
         members = list(nodes.by_name.values())
         for node in members[:2]:
             fill(node)
-        await until(lambda: all(node.running.space.low_on_space for node in members))
+        await until(lambda: all(node.runtime.disk_monitor.low_on_space for node in members))
         await until(lambda: not any(node.fenced for node in members))
         await nodes.leader()
         assert [await put_error(node) for node in members] == [errors.DISK_SPACE_LOW] * 3
         empty(members[0])
         await until(lambda: members[1].fenced)
         await until(lambda: members[2].leader_id)
-        await until(lambda: not members[2].running.space.low_on_space)
+        await until(lambda: not members[2].runtime.disk_monitor.low_on_space)
         assert await put_error(members[2]) is None
 
 
@@ -184,11 +189,11 @@ async def test_free_space_on_the_wal_disk_is_checked(
         assert await put_error(node) is None
         assert node.free_disk_bytes() == ENOUGH_FREE_DISK_BYTES
         space[log_dir] = MIN_FREE_DISK_BYTES - 1
-        await until(lambda: node.running.space.low_on_space)
+        await until(lambda: node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) == errors.DISK_SPACE_LOW
         assert f"free on the disk of {log_dir}: too little" in caplog.text
         space[log_dir] = ENOUGH_FREE_DISK_BYTES
-        await until(lambda: not node.running.space.low_on_space)
+        await until(lambda: not node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) is None
 
 
@@ -202,7 +207,7 @@ QUICK = {"heartbeat_ms": 20, "election_ms": 200}
 def stall_disk(node: Node) -> Callable[[], None]:
     """Blocks the member's WAL writes and returns a function that unblocks them."""
     released = threading.Event()
-    node.running.loop.disk.submit(released.wait, lambda _value, _error: None)
+    node.runtime.loop.disk.submit(released.wait, lambda _value, _error: None)
     return released.set
 
 
@@ -231,9 +236,9 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
                 others[0], linearizable=True
             )
             assert stalled.status().errors == [errors.DISK_STALLED.message]
-            held = stalled.running.core.raft.last_index
+            held = stalled.runtime.core.raft.last_index
             await put(others[0], b"more")
-            assert stalled.running.core.raft.last_index == held, (
+            assert stalled.runtime.core.raft.last_index == held, (
                 "the fenced member appended an entry"
             )
         finally:
@@ -252,7 +257,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         unblock = stall_disk(node)
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
-            await until(lambda: node.running.space.write_error)
+            await until(lambda: node.runtime.disk_monitor.write_error)
             assert node.disk_problem
             assert await put_error(node) == errors.DISK_STALLED
             assert await read(node, linearizable=True) == node.revision
@@ -260,7 +265,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         finally:
             unblock()
         assert await waiting == node.revision, "the in-flight write must complete"
-        await until(lambda: not node.disk_problem and not node.running.space.write_error)
+        await until(lambda: not node.disk_problem and not node.runtime.disk_monitor.write_error)
         assert await put_error(node) is None
 
 
@@ -269,7 +274,7 @@ async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) 
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
         released = threading.Event()
-        leader.running.free_disk_bytes = lambda: released.wait() and ENOUGH_FREE_DISK_BYTES
+        leader.runtime.free_disk_bytes = lambda: released.wait() and ENOUGH_FREE_DISK_BYTES
         try:
             await until(lambda: leader.fenced)
             assert leader.free_disk_bytes() > 0, "reading the free space must not block"

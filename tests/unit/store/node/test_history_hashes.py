@@ -25,7 +25,7 @@ async def three_versions(nodes: Nodes) -> tuple[list[Node], int]:
 
 async def compact(node: Node, revision: int) -> None:
     request = rpc_pb2.CompactionRequest(revision=revision)
-    await node.submit(CommandKind.COMPACT, request.SerializeToString())
+    await node.write_async(CommandKind.COMPACT, request.SerializeToString())
 
 
 async def swept(members: list[Node]) -> None:

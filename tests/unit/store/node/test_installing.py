@@ -59,7 +59,7 @@ async def test_member_votes_while_extracting_a_snapshot(
         try:
             await until(started.is_set)
             # Avoid `stop`, because the old leader would transfer leadership and vote.
-            await nodes.by_name.pop(old.config.name).running.stop(clean=False)
+            await nodes.by_name.pop(old.config.name).runtime.stop(clean=False)
             new = await nodes.leader()
             assert new is not back
         finally:
@@ -95,8 +95,8 @@ async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_install
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         await until(lambda: back.revision == leader.revision)
         await put(leader, b"later")
-        await until(lambda: back.revision == leader.revision and not back.running.snapshots.due())
-        await back.running.stop(clean=False)
+        await until(lambda: back.revision == leader.revision and not back.runtime.snapshots.due())
+        await back.runtime.stop(clean=False)
         simulate_reboot(tmp_path / name)
         scramble_store(tmp_path / name)
         corrupt(sorted((tmp_path / name / "member" / "snap").glob("*.kvs"))[-1 - damaged])
@@ -112,9 +112,9 @@ async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        await until(lambda: not node.running.snapshots.due())
+        await until(lambda: not node.runtime.snapshots.due())
         await put(node, b"later")
-        await node.running.stop(clean=False)
+        await node.runtime.stop(clean=False)
         simulate_reboot(tmp_path / "a")
         scramble_store(tmp_path / "a")
         corrupt(sorted((tmp_path / "a" / "member" / "snap").glob("*.kvs"))[-1 - damaged])

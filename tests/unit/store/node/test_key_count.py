@@ -33,5 +33,5 @@ async def test_keys_are_scanned_once_and_then_tracked_incrementally(tmp_path: Pa
         await put(node, b"new")
         assert count.read() == await counted(node) == 8
         revoke = rpc_pb2.LeaseRevokeRequest(ID=lease)
-        await node.submit(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+        await node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
         assert count.read() == await counted(node) == 6

@@ -39,7 +39,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         stream.request(rpc_pb2.WatchRequest(create_request=create))
         with small[0], small[1], small[2]:
             request = rpc_pb2.DeleteRangeRequest(key=b"k", range_end=b"l").SerializeToString()
-            delete = asyncio.ensure_future(node.submit(CommandKind.DELETE_RANGE, request))
+            delete = asyncio.ensure_future(node.write_async(CommandKind.DELETE_RANGE, request))
             await asyncio.sleep(0)
             first = await put(node, b"x")
             assert not delete.done()
@@ -47,7 +47,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         assert first == result.revision + 1
         assert rpc_pb2.DeleteRangeResponse.FromString(result.body).deleted == KEYS
         assert (await get(node, b"k", range_end=b"l")).count == 0
-        assert node.running.store._long_thread is not None  # type: ignore[attr-defined]
+        assert node.runtime.store._long_thread is not None  # type: ignore[attr-defined]
         events: list[Any] = []
         while len(events) < KEYS:
             await asyncio.wait_for(woken.wait(), 5)
@@ -80,7 +80,7 @@ async def test_loop_iterations_do_not_accumulate_under_load(tmp_path: Path) -> N
     scheduled."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        loop = node.running.loop
+        loop = node.runtime.loop
         turns = 0
         real = loop._work
 

@@ -176,7 +176,7 @@ def test_held_lease_does_not_expire_until_released() -> None:
         checked.append(lease_id)
         return lease_id in held
 
-    lessor.held = is_held
+    lessor.holds_lease = is_held
     assert lessor.due(2.9) == []
     assert checked == []
     assert lessor.due(3.0) == [2]
@@ -188,18 +188,18 @@ def test_held_lease_does_not_expire_until_released() -> None:
 
 def test_held_lease_can_be_renewed_after_its_deadline() -> None:
     lessor, _ = lessor_with({1: 2})
-    lessor.held = lambda _lease_id: True
+    lessor.holds_lease = lambda _lease_id: True
     assert lessor.due(10.0) == []
     assert renewed(lessor, 1, 10.5) == [(2, None)]
-    lessor.held = None
+    lessor.holds_lease = None
     assert lessor.due(12.4) == []
     assert lessor.due(12.5) == [1]
 
 
 def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
     lessor, leases = lessor_with({1: 2})
-    lessor.held = lambda _lease_id: True
-    lessor.expiring([1, 404], 5.0)
+    lessor.holds_lease = lambda _lease_id: True
+    lessor.mark_expiring([1, 404], 5.0)
     assert renewed(lessor, 1, 5.1) == []
     assert lessor.due(5.2) == []
     del leases[1]
@@ -210,7 +210,7 @@ def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
 def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
     lessor, _ = lessor_with(dict.fromkeys(range(12_000), 2))
     checked: list[int] = []
-    lessor.held = lambda lease_id: not checked.append(lease_id)  # type: ignore[func-returns-value]
+    lessor.holds_lease = lambda lease_id: not checked.append(lease_id)  # type: ignore[func-returns-value]
     assert lessor.due(100.0) == []
     assert len(checked) == MAX_LEASES_PER_TICK
     lessor.due(100.1)

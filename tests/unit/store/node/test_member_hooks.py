@@ -46,7 +46,7 @@ class RecordingOverlay:
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:
         self.events.append(tuple(lease_ids))
 
-    def held(self, lease_id: int) -> bool:
+    def holds_lease(self, lease_id: int) -> bool:
         return lease_id in self.hold
 
 
@@ -63,7 +63,7 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
-        result = await follower.submit_batch(
+        result = await follower.write_batch_async(
             [
                 item(b"a", BatchAction.PUT_NEW_LEASE, value=b"1", lease=7, ttl_s=60),
                 item(b"b", expected=3),
@@ -78,7 +78,7 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
         ]
         assert (await get(leader, b"a")).kvs[0].lease == 7
         assert 7 in leader.lease_list()
-        void = await follower.submit_batch([item(b"c")], if_term=leader.term + 1)
+        void = await follower.write_batch_async([item(b"c")], if_term=leader.term + 1)
         assert void.outcomes == [(BatchFailure.VOID, 2)]
         assert void.revision == 2
         assert leader.machine.clock_ms > 1_600_000_000_000
@@ -89,14 +89,14 @@ async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=1, max_request_bytes=2_000) as nodes:
         node = nodes.by_name["a"]
         with pytest.raises(EtcdError) as error:
-            await node.submit_batch([item(b"a")])
+            await node.write_batch_async([item(b"a")])
         assert error.value == errors.NO_SPACE
         await until(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.alarms())
-        result = await node.submit_batch([item(b"a", BatchAction.DELETE)])
+        result = await node.write_batch_async([item(b"a", BatchAction.DELETE)])
         assert result.outcomes == [(BatchFailure.CONFLICT, 0)]
         large = [item(b"a" * 2_001, BatchAction.DELETE)]
         with pytest.raises(EtcdError) as error:
-            await node.submit_batch(large, principal=None)
+            await node.write_batch_async(large, principal=None)
         assert error.value == errors.REQUEST_TOO_LARGE
 
 
@@ -106,7 +106,7 @@ async def test_request_size_limit_does_not_apply_to_internal_batches(tmp_path: P
         node = nodes.by_name["a"]
         many = [item(b"%d" % number, value=bytes(1_500)) for number in range(9)]
         for items, principal in ((many, None), ([item(b"large", value=bytes(9_000))], MEMBER)):
-            result = await node.submit_batch(items, principal=principal)
+            result = await node.write_batch_async(items, principal=principal)
             assert {outcome.failure for outcome in result.outcomes} == {BatchFailure.NONE}
 
 

@@ -141,10 +141,10 @@ async def _idle_cluster(nodes: Nodes) -> tuple[Node, Node]:
     for node in members:
         await put(node, b"0")  # Ordered after any in-flight proposal of this member.
     await put(leader, b"1")
-    ours, theirs = follower.running.core.applier, leader.running.core.applier
+    ours, theirs = follower.runtime.core.applier, leader.runtime.core.applier
     await until(lambda: ours.applied_index == theirs.applied_index)
     # A pending apply or commit of this entry would also process the next one.
-    await until(lambda: ours.idle and "apply" not in follower.running.loop._timers)
+    await until(lambda: ours.idle and "apply" not in follower.runtime.loop._timers)
     return leader, follower
 
 
@@ -155,11 +155,11 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        applier, raft = follower.running.core.applier, follower.running.core.raft
+        applier, raft = follower.runtime.core.applier, follower.runtime.core.raft
         before = applier.applied_index
 
         nodes.network.without_commit_updates.add(follower.member_id)
-        disk = follower.running.loop.disk = _StuckDisk(follower.running.loop.disk)
+        disk = follower.runtime.loop.disk = _StuckDisk(follower.runtime.loop.disk)
         await put(leader, b"2")
         await until(lambda: raft.last_index == before + 1)
         await disk.run(lambda: None)  # Wait for earlier disk writes.
@@ -191,7 +191,7 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        core = follower.running.core
+        core = follower.runtime.core
         before = core.applier.applied_index
 
         with patch("kvstore.store.node.loop.APPLY_DELAY_S", 1.5 if client_kind == "none" else 60.0):
@@ -218,7 +218,7 @@ async def test_follower_acknowledges_persisted_entries_before_other_work(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        core, peers = follower.running.core, follower.running.peers
+        core, peers = follower.runtime.core, follower.runtime.peers
         calls = Mock()
         with (
             patch.object(core, "persisted", wraps=core.persisted) as persisted,
@@ -241,7 +241,7 @@ async def test_single_write_is_proposed_immediately_and_later_writes_are_batched
 ) -> None:
     async with running(tmp_path, "a", heartbeat_ms=100, election_ms=1500) as nodes:
         node = nodes.by_name["a"]
-        queue = node.running.core.proposals
+        queue = node.runtime.core.proposals
         request = rpc_pb2.PutRequest(key=b"k").SerializeToString()
 
         def write() -> int:
@@ -280,7 +280,7 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=50, election_ms=1_500) as nodes:
         leader = await nodes.leader()
-        transfer = leader.running.transfer
+        transfer = leader.runtime.transfer
         targets: list[int] = []
 
         async def cut_off(target: int, timeout_s: float) -> bool:
@@ -289,7 +289,7 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
             targets.append(target)
             return await transfer(target, timeout_s)
 
-        monkeypatch.setattr(leader.running, "transfer", cut_off)
+        monkeypatch.setattr(leader.runtime, "transfer", cut_off)
         before_s = waited_s()
         await leader.stop()
         assert waited_s() - before_s < 1.2, "a member waited for an election"
@@ -343,7 +343,7 @@ async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(tmp_path:
         await behind.stop()
         for number in range(200):
             await put(leader, b"k%d" % number, bytes(20_000))
-        assert leader.running.core.raft.first_index > 100
+        assert leader.runtime.core.raft.first_index > 100
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until(lambda: back.revision == leader.revision)
         assert (await get(back, b"k199")).count == 1
@@ -357,7 +357,7 @@ async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_p
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         peer = next(each.member_id for each in nodes.by_name.values() if each is not leader)
-        snapshots, reports = leader.running.snapshots, list[int | None]()
+        snapshots, reports = leader.runtime.snapshots, list[int | None]()
 
         def report(_raft: RaftNode, peer_id: int, index: int | None) -> None:
             reports.append(index)
@@ -384,13 +384,13 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
         forget_log(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until(lambda: back.revision == leader.revision)
-        snapshots = back.running.snapshots
+        snapshots = back.runtime.snapshots
         file = snapshots.latest
         assert file is not None
-        meta = back.running.opened.files.check_snapshot(file)
+        meta = back.runtime.opened.files.check_snapshot(file)
         message = InstallSnapshot(leader.member_id, back.member_id, leader.term, meta)
         snapshots.received(message, file.path)
-        await back.running.copies.run(lambda: None)  # Wait for any pending removals.
+        await back.runtime.copies.run(lambda: None)  # Wait for any pending removals.
         assert file.path.exists()
 
 
@@ -400,7 +400,7 @@ async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await put(node, b"k")
-        files = node.running.opened.files
+        files = node.runtime.opened.files
         loop = asyncio.get_running_loop()
         take_next_store = files.take_next_store
         stream = node.watches.open(lambda: None)
@@ -408,7 +408,7 @@ async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path
         async def watch() -> None:
             create = rpc_pb2.WatchCreateRequest(key=b"k", start_revision=1)
             stream.request(rpc_pb2.WatchRequest(create_request=create))
-            node.running.loop.turn_now()
+            node.runtime.loop.turn_now()
 
         def with_a_watch_in_between() -> Any:
             files.close_store()
@@ -476,10 +476,10 @@ async def test_only_a_confirmed_leader_renews_immediately(tmp_path: Path) -> Non
             await node.linearize()
         assert [node.try_renew(lease) for node in (leader, follower)] == [10, 0]
         assert leader.try_renew(lease + 1) == 0
-        leader.running.space.fenced = True
+        leader.runtime.disk_monitor.fenced = True
         assert leader.try_renew(lease) == 0
-        leader.running.space.fenced = False
-        await asyncio.sleep(leader.running.timing.tick_s * 2)
+        leader.runtime.disk_monitor.fenced = False
+        await asyncio.sleep(leader.runtime.timing.tick_s * 2)
         assert leader.try_renew(lease) == 0, "another member may be the leader by now"
 
 
@@ -595,7 +595,7 @@ async def test_quota_alarm_rejects_puts_until_disarmed(tmp_path: Path) -> None:
             memberID=node.member_id,
             alarm=rpc_pb2.NOSPACE,
         )
-        await node.submit(CommandKind.ALARM, disarm.SerializeToString())
+        await node.write_async(CommandKind.ALARM, disarm.SerializeToString())
         assert await put(node, b"more") > 0
 
 
@@ -609,7 +609,7 @@ async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_spa
             await put(node, b"same", bytes(100_000))
         before = node.status()
         request = rpc_pb2.CompactionRequest(revision=node.revision)
-        await node.submit(CommandKind.COMPACT, request.SerializeToString())
+        await node.write_async(CommandKind.COMPACT, request.SerializeToString())
         with pytest.raises(EtcdError) as error:
             await get(node, b"same", revision=3)
         assert error.value == errors.COMPACTED
@@ -681,13 +681,13 @@ async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, caus
                 )
             backup = snapshot_chunks(node, 4096)
             taken = (await anext(backup))[0]
-            stream = next(iter(node.running.backups._streams))
+            stream = next(iter(node.runtime.backups._streams))
             if cause == "the store is rewritten":
                 await node.defragment()
             await until(lambda: stream._is_spilled)
             await put(node, b"k", b"later")
             taken += b"".join([blob async for blob, _ in backup])
-        assert list(node.running.scratch_dir().iterdir()) == []
+        assert list(node.runtime.scratch_dir().iterdir()) == []
     (tmp_path / "backup").write_bytes(taken)
     with BoltFile(tmp_path / "backup", len(taken)) as file:
         assert len(list(file.records(b"key"))) == 20
@@ -701,12 +701,12 @@ async def test_backup_fails_with_an_error_when_its_store_is_closed(tmp_path: Pat
             await put(node, b"%d" % number, os.urandom(100_000))
         backup = snapshot_chunks(node, 4096)
         await anext(backup)
-        for stream in node.running.backups._streams:
+        for stream in node.runtime.backups._streams:
             stream.stop()
         with pytest.raises(EtcdError, match="was canceled"):
             async for _ in backup:
                 pass
-        assert not node.running.backups._streams
+        assert not node.runtime.backups._streams
 
 
 @on_loop
@@ -763,7 +763,7 @@ async def test_disk_failure_stops_the_member_permanently(tmp_path: Path) -> None
         def fail(*_: Any) -> None:
             raise OSError(5, "Input/output error")
 
-        node.running.opened.wal.write = fail  # type: ignore[method-assign]
+        node.runtime.opened.wal.write = fail  # type: ignore[method-assign]
         waiting = asyncio.ensure_future(put(node, b"k"))
         reason = await asyncio.wait_for(node.wait_stopped(), 5)
         assert reason.kind is StopKind.DISK
@@ -780,7 +780,7 @@ async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        core, loop = node.running.core, node.running.loop
+        core, loop = node.runtime.core, node.runtime.loop
         await until(lambda: core.persisting is None)
         final_write = core.final_batch()
         assert final_write is not None

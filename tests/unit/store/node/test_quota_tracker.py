@@ -26,10 +26,10 @@ async def write(node: Node, kind: CommandKind, key: bytes) -> bool:
     try:
         if kind is CommandKind.BATCH:
             item = BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, VALUE)
-            return not (await node.submit_batch([item])).outcomes[0].failure
+            return not (await node.write_batch_async([item])).outcomes[0].failure
         if kind is CommandKind.TXN:
             request = rpc_pb2.TxnRequest(success=[{"request_put": request}])
-        await node.submit(kind, request.SerializeToString())
+        await node.write_async(kind, request.SerializeToString())
     except EtcdError as error:
         assert error == NO_SPACE
         return False
@@ -75,7 +75,9 @@ async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
             compare=[{"key": b"k", "version": 0, "target": "VERSION"}],
             success=[{"request_put": {"key": b"k", "value": VALUE}}],
         ).SerializeToString()
-        await asyncio.gather(*(members[n % 3].submit(CommandKind.TXN, request) for n in range(60)))
+        await asyncio.gather(
+            *(members[n % 3].write_async(CommandKind.TXN, request) for n in range(60))
+        )
         await asyncio.gather(*(put(members[n % 3], b"%d" % n) for n in range(2000)))
         await asyncio.sleep(1)
         assert not members[0].alarms()
@@ -88,7 +90,7 @@ async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) ->
         await put(node, b"k", VALUE)
         # Each of these small entries stores the value again.
         copy = rpc_pb2.PutRequest(key=b"k", ignore_value=True).SerializeToString()
-        await asyncio.gather(*(node.submit(CommandKind.PUT, copy) for _ in range(80)))
+        await asyncio.gather(*(node.write_async(CommandKind.PUT, copy) for _ in range(80)))
         await until(node.alarms)
         overshoot_mib = excess_mib(node)
         assert overshoot_mib > 16
@@ -100,7 +102,7 @@ async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) ->
 
         # Neither clearing the alarm nor a restart provides another reserve.
         clear = rpc_pb2.AlarmRequest(action="DEACTIVATE", memberID=node.member_id, alarm="NOSPACE")
-        await node.submit(CommandKind.ALARM, clear.SerializeToString())
+        await node.write_async(CommandKind.ALARM, clear.SerializeToString())
         await asyncio.sleep(1)
         assert await health_updates(node, 1) == 0
         await node.stop()

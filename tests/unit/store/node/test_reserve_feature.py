@@ -28,7 +28,7 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
         registry.start()
         try:
             await fill_to_the_margin(node)
-            async with blocked(node.running.opened.files, "open_store") as reached:
+            async with blocked(node.runtime.opened.files, "open_store") as reached:
                 defragmenting = asyncio.create_task(node.defragment())
                 await until(reached)
                 await node.background_tasks.features.decide()

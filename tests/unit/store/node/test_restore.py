@@ -21,8 +21,8 @@ CLUSTER = {"a": ("http://a:2380",), "b": ("http://b:2380",)}
 async def snapshot_of(nodes: Nodes, directory: Path, name: str) -> Path:
     """Returns a backup of one member's current state, without a SHA-256 hash."""
     node = nodes.by_name["a"]
-    node.running.core.applier.flush()
-    made = node.running.opened.files.write_snapshot(node.cluster_id)
+    node.runtime.core.applier.flush()
+    made = node.runtime.opened.files.write_snapshot(node.cluster_id)
     return made.path.rename(directory / name)
 
 

@@ -127,7 +127,7 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
                 await put(asked, b"leased", lease=lease)
                 # This replaces the previous lease.
                 item = BatchItem(b"b", -1, BatchAction.PUT_NEW_LEASE, b"v", lease + 1, 1, "why")
-                await asked.submit_batch([item])
+                await asked.write_batch_async([item])
 
         async def hashes_match() -> bool:
             return len({await each.hash() for each in members}) == 1

@@ -37,7 +37,7 @@ async def test_every_member_compacts_its_log_after_a_snapshot(
     async with running(tmp_path, "a", "b", "c", **settings) as nodes:
         leader = await nodes.leader()
         for member in nodes.by_name.values():
-            raft = member.running.core.raft
+            raft = member.runtime.core.raft
 
             async def log_compacted(raft: RaftNode = raft, before: int = raft.floor_index) -> bool:
                 await put(leader, b"k", _VALUE)
@@ -59,11 +59,11 @@ async def test_failed_snapshot_attempt_is_retried(
             for _ in range(6):
                 await put(node, b"k", _VALUE)
             await until(lambda: "ZeroDivisionError" in caplog.text)
-        before = node.running.core.raft.floor_index
+        before = node.runtime.core.raft.floor_index
 
         async def log_compacted() -> bool:
             await put(node, b"k", _VALUE)
-            return node.running.core.raft.floor_index > before
+            return node.runtime.core.raft.floor_index > before
 
         await until(log_compacted)
 
@@ -86,20 +86,20 @@ async def test_snapshot_for_a_follower_is_verified_once(
         await behind.stop()
         await put(leader, b"k")
         forget_log(leader)
-        snapshots = leader.running.snapshots
+        snapshots = leader.runtime.snapshots
 
         async def has_two() -> bool:
             """Returns whether the second snapshot exists, which would otherwise be created and
             verified during the test."""
             await put(leader, b"k")
-            return not snapshots._needs_second_snapshot(leader.running.core.applier.applied_index)
+            return not snapshots._needs_second_snapshot(leader.runtime.core.applier.applied_index)
 
         await until(has_two)
         await until(lambda: not snapshots.due())
         monkeypatch.setattr(snapshot, "verify", count)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until(lambda: back.revision == leader.revision)
-        latest = leader.running.snapshots.latest
+        latest = leader.runtime.snapshots.latest
         assert latest is not None
         # It may have created another snapshot in the meantime.
         ours = [path.name.partition(".")[0] for path in read if path.parent == latest.path.parent]
@@ -117,7 +117,7 @@ async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
 
     def receive_twice(snapshots: Snapshots, message: InstallSnapshot, path: Path) -> None:
         if not times:
-            copies = snapshots._running.copies
+            copies = snapshots._runtime.copies
             copies.submit(lambda: time.sleep(0.2), lambda _value, _error: None)
             received(snapshots, message._replace(term=message.term - 1), path)
         times.append(path)
@@ -179,7 +179,7 @@ async def test_corrupt_snapshot_does_not_block_a_follower(tmp_path: Path) -> Non
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
         await put(leader, b"k")
-        damaged = (await leader.running.snapshots.make()).path
+        damaged = (await leader.runtime.snapshots.make()).path
         damaged.write_bytes(damaged.read_bytes()[:-1])
         forget_log(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
@@ -195,11 +195,11 @@ async def test_snapshot_is_not_started_without_enough_free_space(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        snapshots = node.running.snapshots
+        snapshots = node.runtime.snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
         with pytest.raises(StorageError, match="needs 450 MiB, and 500 MiB are free"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
-        applied = node.running.core.raft.applied_index
+        applied = node.runtime.core.raft.applied_index
         assert (await snapshots.make()).index >= applied

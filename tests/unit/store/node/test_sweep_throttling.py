@@ -32,7 +32,7 @@ async def _compact(node: Node) -> None:
     slices = SWEEP_SLICES - 2
     await asyncio.gather(*(put(node, b"same") for _ in range(slices * SWEEP_SLICE_REVISIONS)))
     request = rpc_pb2.CompactionRequest(revision=node.revision)
-    await node.submit(CommandKind.COMPACT, request.SerializeToString())
+    await node.write_async(CommandKind.COMPACT, request.SerializeToString())
 
 
 @on_leaping_loop

@@ -318,5 +318,5 @@ async def test_command_is_not_proposed_before_its_feature_is_enabled(tmp_path: P
         node.write(CommandKind.ZNODES, payload, lambda _, error: results.append(error))
         assert results == [ZOOKEEPER_DISABLED]
         await node.background_tasks.features.demand(ZOOKEEPER)
-        result = await node.submit(CommandKind.ZNODES, payload)
+        result = await node.write_async(CommandKind.ZNODES, payload)
         assert znodes.read_outcome(result.body).code == Code.OK

@@ -72,12 +72,14 @@ def test_index_finds_exactly_the_watchers_of_a_key(
     while present and data.draw(st.booleans()):
         index.remove(present.pop(data.draw(st.integers(0, len(present) - 1))))
     for key in keys:
-        found = [each for interest in index.interests_in(key) for each in interest.watchers]
+        found = [
+            each for watched_range in index.interests_in(key) for each in watched_range.watchers
+        ]
         assert len(found) == len(set(found))
         assert set(found) == {each for each in present if holds(each, key)}
     for each in present:
         index.remove(each)
-    assert not index.interests()
+    assert not index.watched_ranges()
     assert not any(index.interests_in(key) for key in keys)
 
 
@@ -85,4 +87,4 @@ def test_equal_ranges_share_one_index_entry() -> None:
     index = WatcherIndex(pseudo_random())
     for _ in range(100):
         index.add(watcher(b"a", b"b"))
-    assert [len(interest.watchers) for interest in index.interests_in(b"ab")] == [100]
+    assert [len(watched_range.watchers) for watched_range in index.interests_in(b"ab")] == [100]

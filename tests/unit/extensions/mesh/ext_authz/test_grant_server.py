@@ -33,7 +33,7 @@ class Log:
     async def linearize(self) -> None:
         pass
 
-    async def submit_batch(self, items: Any, *, if_term: int) -> Any:
+    async def write_batch_async(self, items: Any, *, if_term: int) -> Any:
         assert if_term == self.term
         await asyncio.sleep(0)
         self.entries.append(len(items))
