@@ -35,11 +35,11 @@ COMPILED = {
         "wire"
     ),
     "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
-    "kvstore/store/watch": "events hub index ranges",
+    "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
-    "lease_deadlines lease_stalls log_memory loop lost_leader member peer_rpc proposals read_index "
-    "read_queue renewal_batches stages threads deferred_replication",
-    "kvstore/store/peers": "connection dialer channel link network outbox server "
+    "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
+    "read_queue stages threads deferred_replication",
+    "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "cache responder ttl_tracker udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",

@@ -125,7 +125,7 @@ def _check_frontend_ports(nodes: int) -> bool:
 
 def _make_certificates(directory: Path) -> None:
     """Creates the certificates on the first start, and renews expiring ones on later starts."""
-    from kvstore.security.hosts import LOOPBACK
+    from kvstore.security.certificates import LOOPBACK
     from kvstore.security.pem_files import BadFileError
 
     try:

@@ -302,7 +302,7 @@ class Catalog:
         self._expected.pop(name, None)
 
     def changed(self, changes: Sequence[Change] | None) -> None:
-        """Processes applied changes (see `member_hooks`)."""
+        """Processes applied changes (see `interfaces.Overlay`)."""
         if changes is None:
             self.load()
             return
@@ -317,7 +317,7 @@ class Catalog:
             self._apply(ours)
 
     def members_changed(self) -> None:
-        """Marks the catalog ready if this member has just joined (see `member_hooks`)."""
+        """Marks the catalog ready if this member has just joined (see `interfaces.Overlay`)."""
         if not self._ready.is_set() and self._in_sync.is_set() and self._node.joined:
             self._ready.set()
             self._notify_reload()

@@ -11,7 +11,7 @@ Concurrent single-key changes are batched into one log entry:
    Otherwise they wait for the in-flight entries, for at most `BATCH_WAIT_S`, and are proposed
    together. Batches therefore grow with the load.
 2. A log entry has one user, so only changes by the same user are batched. The same goes for the
-   term condition (see `leader_writes`).
+   term condition (see `caught_up_term`).
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
@@ -42,7 +43,6 @@ from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key, p
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
 from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
-from kvstore.registry.leader_writes import IF_TERM
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
@@ -51,7 +51,6 @@ from kvstore.store.statemachine.command import CommandKind
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
     from kvstore.store.node.users import Principal
-
 
 InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
@@ -408,3 +407,27 @@ def _can_share_entry(one: _QueuedWrite, other: _QueuedWrite) -> bool:
     if one.principal is None or other.principal is None or one.principal is other.principal:
         return one.principal is other.principal and one.if_term == other.if_term
     return _entry_key(one) == _entry_key(other)
+
+
+# ---- leader writes ------------------------------------------------------------------------------
+# Lets the leader base a write on its local state without a read round.
+#
+# A leader that has applied its commit index has seen every acknowledged write, unless it has been
+# deposed without knowing it. A read round rules that out. So does the write itself, if it applies
+# only in the leader's term: a deposed leader cannot commit another entry in its old term. The state
+# must therefore be used only to prepare such a write, never to answer the client.
+
+
+IF_TERM: Final[ContextVar[int]] = ContextVar("IF_TERM", default=0)
+"""The only term in which the writes that this task passes to `WriteBatcher` apply, or 0 for any.
+In another term they raise `TERM_ENDED`, and this member has then caught up."""
+
+
+def caught_up_term(node: Node) -> int:
+    """Returns the term if this member is the leader and has applied all committed entries,
+    including one of its own term. Otherwise returns 0."""
+    if not node.is_leader or node.fenced:
+        return 0
+    raft = node.runtime.core.raft
+    commit = raft.commit_index
+    return raft.term if raft.applied_index == commit and raft.term_at(commit) == raft.term else 0

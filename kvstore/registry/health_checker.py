@@ -52,9 +52,8 @@ from kvstore.model.times import rfc3339
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
-from kvstore.registry.check_support import capable_members
 from kvstore.registry.health_reserve import submit_health
-from kvstore.registry.service import RegistryService
+from kvstore.registry.service import RegistryService, capable_members
 from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
 if TYPE_CHECKING:

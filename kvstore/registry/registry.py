@@ -32,7 +32,7 @@ class Registry:
         self.history = History(node)
         self._expiry = ExpiryManager(node, self.catalog)
         self.service = RegistryService(node, self.catalog, self.history)
-        # Hooks that the node calls (see `kvstore.store.node.member_hooks.Overlay`).
+        # Hooks that the node calls (see `kvstore.store.node.interfaces.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
         self.leadership_changed = self._expiry.leadership_changed

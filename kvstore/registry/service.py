@@ -10,15 +10,16 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
-from kvstore.model.checks.spec import Check
+from kvstore.model.checks.spec import Check, is_extended, sets_tls
 from kvstore.model.instances import Instance, Status, check, encode, ports_in_order
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
 from kvstore.model.names import (
@@ -32,14 +33,15 @@ from kvstore.model.names import (
     instance_key,
     namespace_key,
     self_preservation_key,
+    settings_key,
 )
 from kvstore.model.registration import after_register
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, permit_key
-from kvstore.registry.catalog import Catalog, CatalogEntry
+from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.changes import InstanceUpdate, Writer
-from kvstore.registry.check_support import capable_members, unsupported_error
-from kvstore.registry.errors import no_namespace
+from kvstore.registry.errors import NO_CHECKERS, NO_EXTENDED_CHECKERS, NO_TLS_CHECKERS, no_namespace
+from kvstore.registry.expiry import CONFIRMED
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
@@ -51,15 +53,13 @@ from kvstore.registry.lifecycle import (
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
-from kvstore.registry.preservation_writes import end_write, settings_write
-from kvstore.registry.results import DeregisterResult, DrainResult, RegisterResult
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.subscribers import AckResult, AckTracker
 from kvstore.registry.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.callbacks import awaited
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
+from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -599,3 +599,76 @@ def _reason(text: str) -> str:
             f"reason is too long: {len(text)} characters (limit {REASON_CHARS_MAX})"
         )
     return text
+
+
+# ---- results ------------------------------------------------------------------------------------
+# The results of the registry's write requests.
+
+
+class RegisterResult(NamedTuple):
+    """The result of a registration."""
+
+    entry: CatalogEntry
+    created: bool
+    """False if the instance already existed."""
+
+
+class DeregisterResult(NamedTuple):
+    """The result of a deregistration."""
+
+    last: CatalogEntry | None
+    """The removed entry, or None if the instance was not registered."""
+    acknowledged: AckResult | None
+    """Set if the caller requested to wait for acknowledgments."""
+    superseded: bool = False
+    """Another owner holds the ID, so nothing was removed."""
+
+
+class DrainResult(NamedTuple):
+    """The result of a drain request."""
+
+    entries: list[CatalogEntry]
+    acknowledged: AckResult | None
+
+
+# ---- preservation writes ------------------------------------------------------------------------
+# Builds the writes with which an operator configures or ends self-preservation.
+
+
+def settings_write(service: ServiceName, values: Mapping[str, Any]) -> BatchItem:
+    """Returns the write that replaces a service's settings. Empty `values` delete them."""
+    key = settings_key(service)
+    if not values:
+        return BatchItem(key, ANY_REVISION, BatchAction.DELETE)
+    return BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, _json({"guard": dict(values)}))
+
+
+def end_write(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:
+    """Returns the write that ends self-preservation (see `expiry`)."""
+    key = self_preservation_key(service)
+    if not confirm:
+        return BatchItem(key, record.revision, BatchAction.DELETE)
+    value = _json({**record.fields, "state": CONFIRMED})
+    return BatchItem(key, record.revision, BatchAction.PUT_KEEP, value)
+
+
+def _json(data: Mapping[str, Any]) -> bytes:
+    return json.dumps(data, sort_keys=True, separators=(",", ":")).encode()
+
+
+# ---- check support ------------------------------------------------------------------------------
+# Determines which members can run an instance's checks in a mixed-version cluster.
+
+
+def capable_members(catalog: Catalog, checks: Sequence[Check]) -> frozenset[int]:
+    """Returns the members that run checks and support all settings of these."""
+    if any(map(is_extended, checks)):
+        return catalog.extended_checkers
+    return catalog.tls_checkers if any(map(sets_tls, checks)) else catalog.checkers
+
+
+def unsupported_error(catalog: Catalog, checks: Sequence[Check]) -> EtcdError:
+    """Returns the error that explains why `capable_members` is empty."""
+    if not catalog.checkers:
+        return NO_CHECKERS
+    return NO_EXTENDED_CHECKERS if any(map(is_extended, checks)) else NO_TLS_CHECKERS

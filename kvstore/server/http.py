@@ -319,9 +319,9 @@ async def _serve_probes(
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
     await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.startup_app")
+    await load("kvstore.frontends.http.app")
+    from kvstore.frontends.http.app import make_starting_app
     from kvstore.frontends.http.server import HttpServer
-    from kvstore.frontends.http.startup_app import make_starting_app
 
     server = HttpServer(make_starting_app(hosts, waits_for, node))
     try:

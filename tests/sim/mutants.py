@@ -381,7 +381,7 @@ def _reserves_no_descriptors() -> Patches:
 
 @_mutant("M33", "heartbeats queue behind client writes", "edges")
 def _sends_all_on_one_connection() -> Patches:
-    return [patch("kvstore.store.peers.outbox.LARGE", frozenset())]
+    return [patch("kvstore.store.peers.link.LARGE", frozenset())]
 
 
 @_mutant("M34", "the minimum lease TTL depends on each member's flags", "edges")

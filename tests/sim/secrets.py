@@ -47,6 +47,6 @@ def replacements(rng: Prng) -> Sequence[tuple[str, Any]]:
     return (
         ("kvstore.extensions.zookeeper.session.secrets", passwords),
         ("kvstore.security.passwords._load_bcrypt", library),
-        ("kvstore.frontends.grpc.logins.new_letters", new_letters),
-        ("kvstore.frontends.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),
+        ("kvstore.frontends.grpc.services.auth.new_letters", new_letters),
+        ("kvstore.frontends.grpc.services.auth.new_secret", lambda: f"kvstore-{new_letters()}"),
     )

@@ -64,7 +64,7 @@ ALLOWED = {
     "kvstore/security/certificates.py": 4,
     "kvstore/security/signed_tokens.py": 1,
 }
-IO_THROTTLE = "kvstore/store/storage/io_throttle.py"
+IO_THROTTLE = "kvstore/store/storage/disk.py"
 CLOCKLESS = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/store/storage")
 """Packages that receive the time as an argument or need none. The I/O throttle is the exception."""
 

@@ -162,8 +162,7 @@ def _file_errors() -> Iterator[None]:
 
 def _hosts(folder: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
     """Returns the hosts to put in server certificates, always including the loopback names."""
-    from kvstore.security.certificates import normalize_host
-    from kvstore.security.hosts import LOOPBACK, local_hosts
+    from kvstore.security.certificates import LOOPBACK, local_hosts, normalize_host
 
     existing = folder.hosts()
     if not requested and existing:

@@ -44,9 +44,8 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.changes import InstanceUpdate
+from kvstore.registry.changes import IF_TERM, InstanceUpdate, caught_up_term
 from kvstore.registry.errors import TERM_ENDED
-from kvstore.registry.leader_writes import IF_TERM, caught_up_term
 from kvstore.registry.write_path import ConflictError
 
 T = TypeVar("T")

@@ -5,19 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import resource
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
+from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
+from prometheus_client import Metric
+from prometheus_client.samples import Sample
 
 from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.http.api_base import plain_text
+from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.exposition import Exposition, negotiate_type
+from kvstore.frontends.http.headers import accepted_types
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.store.node.node import Node
 from kvstore.store.node.status import raft_status
@@ -183,3 +188,130 @@ def _cross_origin(
             )
 
     return add_headers
+
+
+# ---- startup app --------------------------------------------------------------------------------
+# The HTTP application served during startup, when the member is live but not yet ready.
+
+
+def make_starting_app(
+    hosts: Sequence[str], waits_for: Callable[[], str], node: Node | None = None
+) -> web.Application:
+    """Creates the startup application. `waits_for()` describes what startup is waiting for, or
+    returns "" if unknown.
+
+    Given a started `node`, the application also serves its metrics.
+    """
+
+    def reason() -> str:
+        return waits_for() or "the member is starting"
+
+    async def live(_request: web.Request) -> web.Response:
+        return web.Response(text="ok\n")
+
+    async def health(_request: web.Request) -> web.Response:
+        text = json.dumps({"health": "false", "reason": reason()}, separators=(",", ":"))
+        status = HTTPStatus.SERVICE_UNAVAILABLE
+        return web.Response(status=status, text=text, content_type="application/json")
+
+    async def not_ready(_request: web.Request) -> web.Response:
+        return web.Response(
+            status=HTTPStatus.SERVICE_UNAVAILABLE, text=f"[-]started failed: {reason()}\n"
+        )
+
+    app = web.Application(middlewares=[host_check(hosts)])
+    app.router.add_get("/livez", live)
+    app.router.add_get("/livez/{check}", live)
+    app.router.add_get("/health", health)
+    if node is not None:
+        app.router.add_get("/metrics", _metrics_handler(node))
+    app.router.add_route("*", "/{path:.*}", not_ready)
+    return app
+
+
+def _metrics_handler(node: Node) -> Handler:
+    exposition = Exposition()
+    collectors = (node.metrics.registry, NodeCollector(node), OsCollector())
+
+    async def metrics(request: web.Request) -> web.Response:
+        content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
+        families = (family for collector in collectors for family in collector.collect())
+        body = exposition.write(families, content_type)
+        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+
+    return metrics
+
+
+# ---- exposition ---------------------------------------------------------------------------------
+# Renders metrics in the Prometheus text format or OpenMetrics, as the scraper requests.
+#
+# The client library takes 40 µs per line, and a scrape has over a thousand lines, one per method
+# and status code. The renderer caches each line's name and labels, which never change.
+
+
+TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
+OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+
+_TEXT_TYPES: Final = {"unknown": "untyped", "info": "gauge", "stateset": "gauge"}
+
+
+def negotiate_type(accept: str) -> str:
+    """Returns the content type for an Accept header: OpenMetrics if the scraper prefers it,
+    otherwise text."""
+    qualities = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
+    for kind, quality in accepted_types(accept):
+        if kind in qualities:
+            qualities[kind] = max(qualities[kind], quality)
+    openmetrics_quality = qualities["application/openmetrics-text"]
+    return (
+        OPENMETRICS
+        if openmetrics_quality and openmetrics_quality >= qualities["text/plain"]
+        else TEXT
+    )
+
+
+class Exposition:
+    """Renders the metrics of one registry."""
+
+    def __init__(self) -> None:
+        self._prefixes: dict[tuple[str, ...], str] = {}
+
+    def write(self, families: Iterable[Metric], content_type: str) -> bytes:
+        """Renders all metric families in the format of `content_type`."""
+        openmetrics = content_type == OPENMETRICS
+        lines: list[str] = []
+        for family in families:
+            name, kind = family.name, family.type
+            text = family.documentation.replace("\\", r"\\").replace("\n", r"\n")
+            if openmetrics:
+                text = text.replace('"', r"\"")
+            else:
+                name += {"counter": "_total", "info": "_info"}.get(kind, "")
+                kind = _TEXT_TYPES.get(kind, kind)
+            lines += (f"# HELP {name} {text}", f"# TYPE {name} {kind}")
+            lines += [self._line_prefix(each) + _number(each.value) for each in family.samples]
+        lines.append("# EOF\n" if openmetrics else "")
+        return "\n".join(lines).encode()
+
+    def _line_prefix(self, sample: Sample) -> str:
+        key = (sample.name, *sample.labels.values())
+        prefix = self._prefixes.get(key)
+        if prefix is None:
+            labels = sorted(sample.labels.items())
+            pairs = ",".join(f'{name}="{_escaped(text)}"' for name, text in labels)
+            prefix = self._prefixes[key] = (
+                f"{sample.name}{{{pairs}}} " if pairs else f"{sample.name} "
+            )
+        return prefix
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
+
+
+def _number(value: float) -> str:
+    if value == 0:
+        return "0"
+    if math.isfinite(value):
+        return str(int(value)) if value == int(value) else repr(float(value))
+    return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"

@@ -19,16 +19,18 @@ from weakref import WeakSet
 
 from aiohttp import web
 
-from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.bodies import fail_incomplete_body
 from kvstore.frontends.http.fast_path import Exchange, Sample, exchange_of
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
 from kvstore.frontends.http.replays import Replay, ReplayCache, ReplayKey, Write, is_replayable
-from kvstore.frontends.http.request_head import HEAD_END, HeadParser, RequestHead
+from kvstore.frontends.http.request_head import HEAD_BYTES_MAX, HEAD_END, HeadParser, RequestHead
 from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGroup
 from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
 from kvstore.security.settings import certificate_user
+
+PIPELINED_MAX: Final = 16
+"""Responses written per read from a connection, so that one client cannot block the event loop."""
 
 
 class FastPath:
@@ -171,10 +173,10 @@ class HttpConnection(LimitedRequestHandler):
         if self._running_write is not None:
             self.hand_over_write()
         start = 0
-        for _ in range(limits.PIPELINED_MAX):
+        for _ in range(PIPELINED_MAX):
             if self._unanswered or self._body_left or self._partial_head:
                 break
-            end = data.find(HEAD_END, start, start + limits.HEAD_BYTES_MAX) + len(HEAD_END)
+            end = data.find(HEAD_END, start, start + HEAD_BYTES_MAX) + len(HEAD_END)
             if end < len(HEAD_END):
                 break
             request = data[start:end]
@@ -281,12 +283,12 @@ class HttpConnection(LimitedRequestHandler):
         while start + self._body_left < len(data):
             start += self._body_left
             self._body_left = 0
-            end = data.find(HEAD_END, start, start + limits.HEAD_BYTES_MAX) + len(HEAD_END)
-            if end < len(HEAD_END) and len(data) - start < limits.HEAD_BYTES_MAX:
+            end = data.find(HEAD_END, start, start + HEAD_BYTES_MAX) + len(HEAD_END)
+            if end < len(HEAD_END) and len(data) - start < HEAD_BYTES_MAX:
                 self._partial_head = data[start:]
                 return
             head = None if end < len(HEAD_END) else self._fast.parser.parse(data[start:end])
-            if head is None or self._unanswered >= 2 * limits.PIPELINED_MAX:
+            if head is None or self._unanswered >= 2 * PIPELINED_MAX:
                 self._scanning = False
                 return
             self._unanswered += 1

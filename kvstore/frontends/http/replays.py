@@ -13,8 +13,20 @@ from typing import Final, NamedTuple, TypeAlias
 
 from aiohttp import web
 
-from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.time_slicing import TimeSlice
+
+REPLAYS_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Total size of one server's recorded responses. Bodies are shared with the front end's cache."""
+REPLAY_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Maximum size of one recorded response."""
+REPLAY_OVERHEAD_BYTES: Final = 2048
+"""Approximate size of a recorded response's key and checks, without parts of the request."""
+PARSED_TARGET_FACTOR: Final = 40
+"""Maximum memory per byte of a parsed request target. `?aa&ab&…` comes close to it."""
+SWEEP_S: Final = 60.0
+"""A recorded response is dropped if it is not used between two sweeps."""
+JOINED_BYTES_MAX: Final = 64 * 1024
+"""Smaller bodies are copied behind their headers, which saves a system call."""
 
 Check: TypeAlias = Callable[[], bool]
 ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
@@ -46,13 +58,13 @@ def is_replayable(response: web.StreamResponse) -> bool:
 
 def _parsed_target_bytes(request: web.Request) -> int:
     """Returns the most memory that a request's path and parameters take in a cache key."""
-    return limits.PARSED_TARGET_FACTOR * len(request.raw_path)
+    return PARSED_TARGET_FACTOR * len(request.raw_path)
 
 
 def _checks_bytes(request: web.Request) -> int:
     """Estimates the memory of a response's checks, which refer to its cache key and its token."""
     header_bytes = sum(len(value) for _, value in request.raw_headers)
-    return limits.REPLAY_OVERHEAD_BYTES + _parsed_target_bytes(request) + header_bytes
+    return REPLAY_OVERHEAD_BYTES + _parsed_target_bytes(request) + header_bytes
 
 
 @lru_cache(maxsize=1)
@@ -91,7 +103,7 @@ class Replay:
         """Sends the response with the current date."""
         self.used = True
         date = _date_line(int(time.time()))
-        if len(self._body) <= limits.JOINED_BYTES_MAX:
+        if len(self._body) <= JOINED_BYTES_MAX:
             transport.write(b"".join((self._head, date, self._body)))
         else:
             transport.write(self._head + date)
@@ -118,11 +130,11 @@ class ReplayCache:
     def put(self, key: ReplayKey, replay: Replay) -> None:
         """Stores a response, evicting the oldest ones if necessary."""
         self._remove(key)
-        if replay.size > limits.REPLAY_BYTES_MAX:
+        if replay.size > REPLAY_BYTES_MAX:
             return
         self._replays[key] = replay
         self.size += replay.size
-        while self.size > limits.REPLAYS_BYTES_MAX:
+        while self.size > REPLAYS_BYTES_MAX:
             self._remove(next(iter(self._replays)))
         self._schedule_sweep()
 
@@ -141,7 +153,7 @@ class ReplayCache:
 
     def _schedule_sweep(self) -> None:
         if self._sweeper is None and self._replays:
-            self._sweeper = asyncio.get_running_loop().call_later(limits.SWEEP_S, self._sweep)
+            self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def _sweep(self, keys: list[ReplayKey] | None = None) -> None:
         """Drops unused responses, one time slice at a time. `keys` are those left to check."""

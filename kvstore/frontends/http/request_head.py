@@ -14,7 +14,13 @@ from typing import Final
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from kvstore.frontends.http import fast_path_limits as limits
+HEAD_BYTES_MAX: Final = 8000
+HEADERS_MAX: Final = 64
+"""Maximum size of a request line with its headers. Both are below aiohttp's limits."""
+HEADS_MAX: Final = 16_384
+"""Parsed request heads kept per server. Each takes about 300 bytes, whatever its length."""
+WRITE_BODY_BYTES_MAX: Final = 16 * 1024
+"""Maximum body of a PUT. It is below all the sizes at which `bodies` applies a limit."""
 
 HEAD_END: Final = b"\r\n\r\n"
 
@@ -95,7 +101,7 @@ class HeadParser:
         if body_bytes is None:
             return None
         head = RequestHead(body_bytes)
-        if line[1] == b"PUT" and 0 < body_bytes <= limits.WRITE_BODY_BYTES_MAX:
+        if line[1] == b"PUT" and 0 < body_bytes <= WRITE_BODY_BYTES_MAX:
             headers = [each for each in headers if each[0] != b"content-length"]
         elif line[1] != b"GET" or body_bytes:
             return head
@@ -109,7 +115,7 @@ class HeadParser:
                 if name in _TRACE_CONTEXT
             }
         else:
-            if len(self._known) >= limits.HEADS_MAX:
+            if len(self._known) >= HEADS_MAX:
                 self._known.clear()
             self._known[digest] = head
         return head
@@ -129,7 +135,7 @@ def _headers_of(data: bytes) -> list[tuple[bytes, bytes]] | None:
         return None
     count = len(headers.pairs)
     plain_lines = data.count(b"\r\n") == data.count(b"\n") == data.count(b"\r") == count + 2
-    if headers.complete != 1 or not plain_lines or count > limits.HEADERS_MAX:
+    if headers.complete != 1 or not plain_lines or count > HEADERS_MAX:
         return None
     return headers.pairs
 

@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
-from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.replays import Check, Replay, ReplayKey
 from kvstore.frontends.http.request_head import RequestHead
 from kvstore.frontends.http.time_slicing import TimeSlice
+
+ANNOUNCE_ITERATIONS: Final = 4
+"""Event loop iterations that a handler gets to announce a shared wait. It starts in the second."""
 
 
 class _Connection(Protocol):
@@ -82,7 +84,7 @@ class WaitGroup:
         if self._draw_timeout is not None:
             query.start_timer(self._draw_timeout())
 
-    def await_announcement(self, iterations: int = limits.ANNOUNCE_ITERATIONS) -> None:
+    def await_announcement(self, iterations: int = ANNOUNCE_ITERATIONS) -> None:
         """Dissolves the group unless the carrier's handler soon announces a shared wait."""
         if iterations:
             loop = asyncio.get_running_loop()

@@ -22,7 +22,7 @@ import kvstore
 from kvstore.store.backup.buckets import NUMBER
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
-from kvstore.store.storage.lmdb_image import read_all
+from kvstore.store.storage.lmdb_store import read_all
 
 _NICE: Final = 5
 """Lowers the subprocess's priority in favor of client requests."""

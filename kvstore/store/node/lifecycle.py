@@ -27,6 +27,7 @@ from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.host import Host
+from kvstore.store.node.interfaces import Overlay
 from kvstore.store.node.limits import (
     STOP_TRANSFER_S,
     SWEEP_IDLE_S,
@@ -36,7 +37,6 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_hooks import Overlay
 from kvstore.store.node.peer_history import PeerHistoryCheck
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient, serve_call
 from kvstore.store.node.proposals import RequestIds

@@ -18,11 +18,10 @@ from typing import Any, Final
 
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.lease_calls import LeaseCalls
+from kvstore.store.node.lease_calls import LeaseCalls, RenewalBatcher
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL, MAX_WAITING_READS
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
 from kvstore.store.node.read_queue import Caller
-from kvstore.store.node.renewal_batches import RenewalBatcher
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack

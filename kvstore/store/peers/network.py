@@ -20,10 +20,11 @@ import ssl
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.errors import how_to_replace
 from kvstore.store.node.threads import ThreadWorker
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.address import (
@@ -37,12 +38,12 @@ from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer
 from kvstore.store.peers.limits import (
     FRAME_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     QUERY_TIMEOUT_S,
     SNAPSHOT_BYTES_PER_S,
     UNKNOWN_PEERS_MAX,
 )
 from kvstore.store.peers.link import Link
-from kvstore.store.peers.other_cluster import other_cluster_rejection
 from kvstore.store.peers.server import InboundConnection, PeerServer
 from kvstore.store.peers.snapshot_transfer import (
     SnapshotReception,
@@ -411,3 +412,32 @@ class Peers:
     def _received(self, reception: SnapshotReception) -> None:
         if self._reception is reception:
             self._reception = None
+
+
+# ---- other cluster ------------------------------------------------------------------------------
+# Builds the rejection for a member of another cluster that has the address of one of our members.
+#
+# This happens if a host misses a restore and still has the old data. Each side logs the other's
+# rejection. Only a majority can determine which data is correct, so only a member that is connected
+# to a majority includes the command that replaces the other member.
+
+
+_TEXT_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX // 2
+
+
+def other_cluster_rejection(hello: Hello, own: Cluster, *, has_majority: bool) -> str:
+    """Returns the rejection message, with recovery instructions if they are known."""
+    text = f"cluster {hello.cluster_id:x} is not this member's cluster {own.cluster_id:x}"
+    urls = set(hello.peer_urls)
+    member = next((each for each in own.members if not urls.isdisjoint(each.peer_urls)), None)
+    if member is None or not has_majority:
+        return text
+    text += (
+        f", which has a majority. The data at {', '.join(hello.peer_urls)} predates a restore or "
+        "belongs to another cluster. "
+    )
+    for members in (own.members, ()):
+        advice = how_to_replace(member.id, member.name, member.peer_urls, members)
+        if len((text + advice).encode()) <= _TEXT_BYTES_MAX:
+            break
+    return text + advice

@@ -20,14 +20,14 @@ import errno
 import fcntl
 import mmap
 import os
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from threading import Event
 from typing import Final, Protocol
 
 from kvstore.store.storage.errors import CopyCanceledError, DiskError
-from kvstore.store.storage.io_throttle import sleep_after
 from kvstore.store.storage.limits import (
     THROTTLED_FREE_BYTES,
     THROTTLED_READ_BYTES,
@@ -446,3 +446,35 @@ def _write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
 def _failed(action: str, path: Path, error: OSError) -> DiskError:
     reason = error.strerror or str(error)
     return DiskError(action, path, reason, errno=error.errno or 0)
+
+
+# ---- io throttle --------------------------------------------------------------------------------
+# Throttles bulk disk I/O to a 50% duty cycle. The clock is used for nothing else.
+
+
+@contextmanager
+def sleep_after(canceled: Event) -> Iterator[None]:
+    """Sleeps after the block for as long as it took, or until `canceled` is set.
+
+    Does not sleep if the block raises.
+    """
+    began = time.monotonic()
+    yield
+    canceled.wait(time.monotonic() - began)
+
+
+class ChunkThrottle:
+    """A throttle for chunked I/O. Time spent between chunks counts toward the delay."""
+
+    def __init__(self, canceled: Event) -> None:
+        self._canceled = canceled
+        self._resume_at = 0.0
+
+    @contextmanager
+    def chunk(self) -> Iterator[None]:
+        """Waits out the previous chunk's remaining delay before running the block."""
+        self._canceled.wait(max(self._resume_at - time.monotonic(), 0.0))
+        began = time.monotonic()
+        yield
+        ended = time.monotonic()
+        self._resume_at = ended + (ended - began)

@@ -12,9 +12,8 @@ from pathlib import Path
 from threading import Event
 from typing import Protocol
 
-from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.disk import ChunkThrottle, Disk
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
-from kvstore.store.storage.io_throttle import ChunkThrottle
 from kvstore.store.storage.limits import THROTTLED_READ_BYTES
 
 

@@ -17,10 +17,10 @@ from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.audit.settings import CHANGE
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
-from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http import server
-from kvstore.frontends.http.connection import HttpConnection, aiohttp_mismatches
+from kvstore.frontends.http.connection import PIPELINED_MAX, HttpConnection, aiohttp_mismatches
 from kvstore.frontends.http.replays import ReplayCache
+from kvstore.frontends.http.request_head import WRITE_BODY_BYTES_MAX
 from kvstore.server.http import _EarlyConnection
 from tests.fuzz.sockets import FakeSocket, settle
 from tests.support.fast_path import Site, get, put, responses_in, serving_site
@@ -109,7 +109,7 @@ async def test_replay_conditions() -> None:
         assert await handled(VALUE, VALUE, PUT + AS_BODY, VALUE, VALUE * 3) == 1
         assert await handled(VALUE[:9], VALUE[9:], VALUE) == 1
         assert await handled(get("/value", "X-Request-Id: 7", "traceparent: 00")) == 0
-        assert await handled(VALUE * (limits.PIPELINED_MAX + 2)) == 2
+        assert await handled(VALUE * (PIPELINED_MAX + 2)) == 2
         assert await handled(*[get("/value?unauthenticated")] * 2) == 2
         site.change()
         assert await handled(VALUE, VALUE) == 1
@@ -132,7 +132,7 @@ async def test_write_conditions() -> None:
         assert await handled(put(b"fail"), put(b"unusual"), put(b"a")) == 2
         assert site.writes == [b"fail", b"unusual", b"a"]
         assert await handled(put(b"a")[:-1], b"a") == 1
-        assert await handled(put(b"a" * (limits.WRITE_BODY_BYTES_MAX + 1))) == 1
+        assert await handled(put(b"a" * (WRITE_BODY_BYTES_MAX + 1))) == 1
         assert await handled(*[put(b"a", "Content-Encoding: gzip")] * 2) == 2
         assert await handled(*[put(b"a").replace(b"/write", b"/value")] * 2) == 2
 
@@ -200,19 +200,19 @@ async def test_a_client_that_does_not_read_is_left_to_aiohttp() -> None:
 
 @on_loop
 async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPLAYS_BYTES_MAX", 10_000)
+    monkeypatch.setattr("kvstore.frontends.http.replays.REPLAYS_BYTES_MAX", 10_000)
     async with serving_site() as site:
         await site.talk([get(f"/value?{n}") for n in range(10)])
         assert 5000 < site.fast.replays.size <= 10_000
         site.fast.replays.clear()
-        monkeypatch.setattr(limits, "SWEEP_S", 0.001)
+        monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)
         await site.talk([VALUE])
         await until(lambda: site.fast.replays.size == 0)
 
 
 @on_loop
 async def test_a_sweep_yields_to_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SWEEP_S", 0.001)
+    monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)
     cache = ReplayCache()
     for number in range(30_000):
         replay: Any = SimpleNamespace(size=1, used=False)

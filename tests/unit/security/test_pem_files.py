@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from kvstore.security.contexts import server_context
-from kvstore.security.credentials import Credentials, self_signed_pair
+from kvstore.security.credentials import Credentials, self_signed_pair, server_context
 from kvstore.security.pem_files import (
     BadFileError,
     LoadedKeyPair,

@@ -49,7 +49,7 @@ class TlsContextLoader:
         return found.st_ino, found.st_size, found.st_mtime_ns
 
     def _read(self) -> ssl.SSLContext:
-        from kvstore.security.contexts import client_context
+        from kvstore.security.credentials import client_context
         from kvstore.security.pem_files import BadFileError, read_authorities
 
         try:

@@ -17,8 +17,8 @@ from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.flow import ReceiveWindow
 from kvstore.frontends.grpc.http2.headers import Field, encode
-from kvstore.frontends.grpc.http2.http1 import HEAD_END, HOP_BY_HOP, LINE_END, deadline_line
 from kvstore.frontends.grpc.http2.output import SendState
+from kvstore.frontends.grpc.http2.requests import HEAD_END, HOP_BY_HOP, LINE_END, deadline_line
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"

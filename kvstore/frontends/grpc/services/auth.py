@@ -1,21 +1,35 @@
-"""The Auth service: etcd-compatible login and management of users and roles."""
+"""The Auth and Tokens services: login, users and roles as in etcd, and long-lived tokens."""
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import Final
 
+import msgpack
 from google.protobuf.message import Message
 
-from kvstore.errors import ROLE_NOT_FOUND, USER_NOT_FOUND
+from kvstore.errors import (
+    AUTH_FAILED,
+    AUTH_NOT_ENABLED,
+    AUTH_OLD_REVISION,
+    NO_PASSWORD_USER,
+    ROLE_NOT_FOUND,
+    USER_NOT_FOUND,
+    EtcdError,
+)
+from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.logins import PasswordLogin
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.service import GrpcService, rpc
-from kvstore.pb import auth_pb2
+from kvstore.model.names import ValidationError
+from kvstore.pb import auth_pb2, tokens_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.security.passwords import Passwords
+from kvstore.security.settings import LoginConfig
+from kvstore.security.tokens import digest_of, new_letters, new_secret
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
 
@@ -156,3 +170,104 @@ class AuthService(GrpcService):
         await self._node.linearize()
         await self._interceptors.require_admin(call.principal)
         return pb.AuthRoleListResponse(roles=sorted(self._node.users.state.roles))
+
+
+# ---- tokens -------------------------------------------------------------------------------------
+# The Tokens service: long-lived tokens for applications that cannot log in repeatedly.
+
+
+class TokenService(GrpcService):
+    """Implements kvstore.auth.v1.Tokens."""
+
+    path = "/kvstore.auth.v1.Tokens/"
+
+    @rpc("Create")
+    async def create(
+        self, request: tokens_pb2.CreateTokenRequest, call: Call
+    ) -> tokens_pb2.CreateTokenResponse:
+        """Creates a token. The secret is returned only once, because the cluster stores only its
+        hash."""
+        if not request.name:
+            raise ValidationError("the token name is required")
+        secret = new_secret()
+        payload = msgpack.packb([request.name, request.user or request.name, digest_of(secret)])
+        await self._node.users.change(AuthChange.TOKEN_CREATE, payload, call.principal)
+        return tokens_pb2.CreateTokenResponse(secret=secret)
+
+    @rpc("Revoke")
+    async def revoke(self, request: tokens_pb2.RevokeTokenRequest, call: Call) -> bytes:
+        """Revokes a token."""
+        await self._node.users.change(
+            AuthChange.TOKEN_REVOKE, msgpack.packb(request.name), call.principal
+        )
+        return b""
+
+    @rpc("List")
+    async def list(
+        self, _request: tokens_pb2.ListTokensRequest, _call: Call
+    ) -> tokens_pb2.ListTokensResponse:
+        """Lists the names and users of all tokens, without their secrets."""
+        tokens = sorted(self._node.users.state.tokens.values())
+        return tokens_pb2.ListTokensResponse(
+            tokens=[tokens_pb2.Token(name=it.name, user=it.user) for it in tokens]
+        )
+
+
+# ---- logins -------------------------------------------------------------------------------------
+# Password login: verifies credentials and issues tokens.
+
+
+_LOG = logging.getLogger(__name__)
+_ATTEMPTS: Final = 5
+"""Maximum verification attempts when the password changes concurrently."""
+_LOG_INTERVAL_S: Final = 1.0
+"""Minimum interval between log messages about failed logins."""
+
+
+class PasswordLogin:
+    """Handles the password logins of one member."""
+
+    def __init__(self, node: Node, authenticator: Authenticator, config: LoginConfig) -> None:
+        self._node = node
+        self._authenticator = authenticator
+        self._by_password = bool(config.tokens)
+        self.passwords = Passwords(config.bcrypt_cost)
+        self._logged_s = float("-inf")
+
+    async def log_in(self, name: str, password: str, peer: str) -> str:
+        """Returns a token for the user. Unknown users and wrong passwords are indistinguishable by
+        error and by timing."""
+        users = self._node.users
+        source = peer.rpartition(":")[0]
+        for _ in range(_ATTEMPTS):
+            await self._node.linearize()
+            auth = users.state
+            if not auth.enabled:
+                raise AUTH_NOT_ENABLED
+            user = auth.users.get(name)
+            if user is not None and user.no_password:
+                raise NO_PASSWORD_USER
+            stored_hash = None if user is None or not self._by_password else user.password
+            if not await self.passwords.matches(name, password, stored_hash, source):
+                self._log_failure(source, name if user is not None else "")
+                raise AUTH_FAILED
+            if self._authenticator.signed is not None:
+                return self._authenticator.signed.sign(name, auth.revision)
+            letters = new_letters()
+            try:
+                index = await users.log_in(name, digest_of(letters), auth.revision)
+            except EtcdError as error:
+                if error != AUTH_OLD_REVISION:
+                    raise
+            else:
+                return f"{letters}.{index}"
+        raise AUTH_OLD_REVISION
+
+    def _log_failure(self, source: str, name: str) -> None:
+        """Logs a failed login. An unknown user name is omitted, because it may be a mistyped
+        password."""
+        now_s = self._node.clock()
+        if now_s - self._logged_s >= _LOG_INTERVAL_S:
+            self._logged_s = now_s
+            subject = f"user {name!r}" if name else "an unknown user"
+            _LOG.warning("failed login from %s as %s", source or "a local socket", subject)

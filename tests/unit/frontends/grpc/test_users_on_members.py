@@ -19,7 +19,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.grpc.logins import PasswordLogin
+from kvstore.frontends.grpc.services.auth import PasswordLogin
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.callbacks import awaited

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.peers import channel, link, outbox, window, wire
+from kvstore.store.peers import channel, link, window, wire
 from kvstore.store.peers.network import Peers
 from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
@@ -94,7 +94,7 @@ async def test_queue_for_a_stalled_reader_is_limited_by_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 2 * 1024**2
-    monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", limit)
+    monkeypatch.setattr(link, "MESSAGES_QUEUED_BYTES_MAX", limit)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         inbound = await until(lambda: two.peers._inbound.get((1, Purpose.BULK)))
         inbound.pause_receiving(True)
@@ -118,7 +118,7 @@ async def test_queue_for_a_stalled_reader_is_limited_by_size(
 async def test_queue_is_limited_by_message_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outbox, "MESSAGES_QUEUED_MAX", 10)
+    monkeypatch.setattr(link, "MESSAGES_QUEUED_MAX", 10)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         one.peers.send(2, [heartbeat(1, 2, commit) for commit in range(25)])
         await until(lambda: two.batches)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.store.node.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
-from kvstore.store.peers.other_cluster import other_cluster_rejection
+from kvstore.store.peers.network import other_cluster_rejection
 from kvstore.store.peers.wire import VERSION, Hello, Purpose
 from kvstore.store.statemachine import Member
 

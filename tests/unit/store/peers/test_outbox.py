@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.peers import outbox
+from kvstore.store.peers import link
 from kvstore.store.peers.limits import FORWARDS_WAIT_S, FRAME_BYTES_TARGET
-from kvstore.store.peers.outbox import Outbox
+from kvstore.store.peers.link import Outbox
 from raft.messages import Append, ForwardProposal, Message
 from raft.types import Entry, EntryKind
 
@@ -50,7 +50,7 @@ def test_later_probe_does_not_replace_queued_entries() -> None:
 
 @pytest.mark.patches
 def test_messages_after_a_dropped_one_are_dropped_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", 1000)
+    monkeypatch.setattr(link, "MESSAGES_QUEUED_BYTES_MAX", 1000)
     box = Outbox()
     assert box.add([forward(1, 500), forward(2, 700), forward(3, 10)], 0) == 2
     assert box.take(0, FRAME_BYTES_TARGET) == [forward(1, 500)]
@@ -58,7 +58,7 @@ def test_messages_after_a_dropped_one_are_dropped_too(monkeypatch: pytest.Monkey
 
 @pytest.mark.patches
 def test_message_larger_than_the_limit_is_queued_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", 1000)
+    monkeypatch.setattr(link, "MESSAGES_QUEUED_BYTES_MAX", 1000)
     box = Outbox()
     assert box.add([forward(1, 5000)], 0) == 0
     assert box.add([forward(2, 5)], 0) == 1

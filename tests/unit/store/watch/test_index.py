@@ -6,8 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.watch.index import WatcherIndex
-from kvstore.store.watch.ranges import RangeTree
+from kvstore.store.watch.index import RangeTree, WatcherIndex
 from kvstore.store.watch.watcher import Watcher
 from tests.unit.store.watch.model import pseudo_random
 

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvstore.frontends.grpc.http2 import frames, limits
-from kvstore.frontends.grpc.http2.abuse_limits import PingPolicy
+from kvstore.frontends.grpc.http2.connection import PingPolicy
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 from tests.unit.frontends.grpc.http2.raw import PATH, Raw
 from tests.unit.frontends.grpc.http2.test_transport import Running, running
