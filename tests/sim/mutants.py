@@ -202,7 +202,7 @@ def _watches_replay() -> Patches:
     restored = WatchHub.restored
 
     def again(self: WatchHub) -> None:
-        live = [each for interest in self._live.interests() for each in interest.watchers]
+        live = [each for interest in self._live.watched_ranges() for each in interest.watchers]
         restored(self)
         for watcher in live:
             watcher.next_revision = max(watcher.floor, 1)

@@ -179,4 +179,4 @@ async def test_members_serve_peer_methods_registered_by_a_higher_layer(tmp_path:
             return request * 2
 
         callee.register_rpc("double", double)
-        assert await caller.calls.call(callee.member_id, "double", 21) == 42
+        assert await caller.peer_rpc.call(callee.member_id, "double", 21) == 42

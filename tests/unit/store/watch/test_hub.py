@@ -207,7 +207,7 @@ def test_closing_stream_removes_watchers_in_every_state() -> None:
     hub.publish(history.commit((b"k", b"v"), (b"other", b"v")))
     hub.progress_tick()
     assert (hub.streams, hub.watchers, hub.slow_watchers, hub.pending) == (0, 0, 0, 0)
-    assert not hub._live.interests()
+    assert not hub._live.watched_ranges()
     assert not hub._notified
     assert history.open_views == 0
 
