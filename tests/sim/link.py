@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from kvstore.errors import EtcdError
+from kvstore.store.peers import link as peer_link
 from kvstore.store.peers.limits import PING_TIMEOUT_S, RECONNECT_MAX_S
-from kvstore.store.peers.link import LARGE, Outbox
 from raft.messages import Message, from_wire, to_wire
 from tests.sim.throttle import WINDOW_NS, Throttle
 from tests.sim.world import MS, SECOND
@@ -69,7 +69,7 @@ class Link:
         self._in_flight = 0
         self._last_arrival_ns = 0
         self._recent: list[bytes] = []
-        self._large = Outbox()
+        self._large = peer_link.Outbox()
         """Large messages that wait for bandwidth on a throttled link."""
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._calls_made = 0
@@ -239,9 +239,9 @@ class Link:
     def _send_throttled(self, messages: Sequence[Message], narrow: Throttle) -> None:
         """Sends over a throttled link. As in the product, small messages overtake large ones, which
         are subject to flow control."""
-        large = [message for message in messages if type(message) in LARGE]
+        large = [message for message in messages if type(message) in peer_link.LARGE]
         if len(large) < len(messages):
-            small = [message for message in messages if type(message) not in LARGE]
+            small = [message for message in messages if type(message) not in peer_link.LARGE]
             self._transmit_throttled(
                 msgpack.packb([to_wire(message) for message in small]), narrow, small=True
             )
