@@ -60,7 +60,8 @@ COMPILED = {
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
 
 kvstore/store/node/node.py is excluded, because compiled code checks arguments against the compiled
-class in their annotation, and tests substitute their own objects for `Node`.
+class in their annotation, and tests substitute their own objects for `Node`. raft/errors.py is
+excluded, because compiled exception classes lose their class attributes, such as `retryable`.
 """
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")
@@ -84,7 +85,7 @@ def compiled_sources() -> list[str]:
         for directory, names in COMPILED.items()
         for name in names.split()
         for path in glob(f"{directory}/{name}.py")
-        if not path.endswith("__init__.py")
+        if not path.endswith(("__init__.py", "raft/errors.py"))
     }
     return sorted(found)
 
