@@ -35,11 +35,11 @@ COMPILED = {
         "wire"
     ),
     "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
-    "kvstore/store/watch": "events hub index ranges",
+    "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
-    "lease_deadlines lease_stalls log_memory loop lost_leader member peer_rpc proposals read_index "
-    "read_queue renewal_batches stages threads deferred_replication",
-    "kvstore/store/peers": "connection dialer channel link network outbox server "
+    "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
+    "read_queue stages threads deferred_replication",
+    "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "cache responder ttl_tracker udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
@@ -60,7 +60,8 @@ COMPILED = {
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
 
 kvstore/store/node/node.py is excluded, because compiled code checks arguments against the compiled
-class in their annotation, and tests substitute their own objects for `Node`.
+class in their annotation, and tests substitute their own objects for `Node`. raft/errors.py is
+excluded, because compiled exception classes lose their class attributes, such as `retryable`.
 """
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")
@@ -84,7 +85,7 @@ def compiled_sources() -> list[str]:
         for directory, names in COMPILED.items()
         for name in names.split()
         for path in glob(f"{directory}/{name}.py")
-        if not path.endswith("__init__.py")
+        if not path.endswith(("__init__.py", "raft/errors.py"))
     }
     return sorted(found)
 

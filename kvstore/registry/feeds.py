@@ -21,8 +21,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import STOPPED
-from kvstore.model.instances import Reason
+from kvstore.model.instances import Instance, Reason
 from kvstore.model.names import InstanceName, ServiceName
+from kvstore.model.routability import Capacity, StandbyRule
 from kvstore.registry import limits
 from kvstore.registry.catalog import (
     Catalog,
@@ -33,7 +34,6 @@ from kvstore.registry.catalog import (
 )
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
-from kvstore.registry.standby import StandbyTracker
 
 ALL_NAMESPACES: Final = "*"
 
@@ -60,13 +60,21 @@ class Batch:
     """Events that are sent together, or a snapshot if `is_snapshot` is set. Shared and
     immutable."""
 
-    __slots__ = ("encoded", "entries", "events", "first", "guard", "is_snapshot", "revision")
+    __slots__ = (
+        "encoded",
+        "entries",
+        "events",
+        "first",
+        "is_snapshot",
+        "revision",
+        "self_preservation",
+    )
 
     def __init__(
         self,
         first: int,
         revision: int,
-        guard: SelfPreservationRecord | None,
+        self_preservation: SelfPreservationRecord | None,
         events: Sequence[FeedEvent] = (),
         entries: Sequence[CatalogEntry] | None = None,
     ) -> None:
@@ -74,7 +82,7 @@ class Batch:
         """The revision of the first event, or 0 for a snapshot."""
         self.revision = revision
         """A subscriber that applies this batch is up to date as of this revision."""
-        self.guard = guard
+        self.self_preservation = self_preservation
         self.events = events
         self.is_snapshot = entries is not None
         self.entries = entries or ()
@@ -86,7 +94,7 @@ class Progress(NamedTuple):
     """A notification that nothing has changed up to a revision."""
 
     revision: int
-    guard: SelfPreservationRecord | None
+    self_preservation: SelfPreservationRecord | None
 
 
 class Subscriber:
@@ -286,7 +294,9 @@ class Feed:
             else self._diff_events(deltas)
         )
         if events:
-            self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
+            self._publish(
+                Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
+            )
 
     def had_standby(self, deltas: Sequence[Delta]) -> bool:
         """Returns whether a single-service watch omitted standby instances before these changes."""
@@ -430,7 +440,7 @@ class Feed:
             for name, service in catalog.services.items():
                 if self.covers(name):
                     entries += service.entries.values()
-        return Batch(0, catalog.revision, self.guard(), (), entries)
+        return Batch(0, catalog.revision, self.self_preservation(), (), entries)
 
     async def filter_snapshot(self, snapshot: Batch) -> Batch:
         """Applies the selection to a snapshot. Subscribers that start at the same revision share
@@ -445,18 +455,20 @@ class Feed:
         filter_snapshot: list[CatalogEntry] = []
         for name in sorted(by_service):
             filter_snapshot += chosen_entries(by_service[name], self.selection)[0]
-        self._snapshot = Batch(0, snapshot.revision, snapshot.guard, (), filter_snapshot)
+        self._snapshot = Batch(
+            0, snapshot.revision, snapshot.self_preservation, (), filter_snapshot
+        )
         return self._snapshot
 
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""
-        return Progress(self._catalog.revision, self.guard())
+        return Progress(self._catalog.revision, self.self_preservation())
 
-    def guard(self) -> SelfPreservationRecord | None:
+    def self_preservation(self) -> SelfPreservationRecord | None:
         """Returns the self-preservation record of a single-service feed, if any."""
         if not isinstance(self.scope, ServiceName):
             return None
-        return self._catalog.guards.get(self.scope)
+        return self._catalog.self_preservation.get(self.scope)
 
 
 def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[FeedEvent]:
@@ -483,3 +495,59 @@ def _event(delta: Delta, *, left: bool) -> FeedEvent:
         entry = delta.before
     assert entry is not None
     return FeedEvent(delta.event, delta.reason, delta.revision, entry, left)
+
+
+# ---- standby ------------------------------------------------------------------------------------
+# Tracks which instances are on standby, for watches that omit them.
+#
+# A change to one instance can put others on standby or end it. Running totals per service detect
+# that, so all other changes cost the same regardless of the size of the service.
+
+
+class RuleChange(NamedTuple):
+    """A service's standby rule before and after a batch of changes."""
+
+    before: StandbyRule
+    after: StandbyRule
+
+
+class StandbyTracker:
+    """Tracks the standby rule of each service for one selection."""
+
+    def __init__(self, catalog: Catalog, selection: Selection) -> None:
+        self._catalog = catalog
+        self._selection = selection
+        self._capacities: dict[ServiceName, Capacity] = {}
+
+    def clear(self) -> None:
+        """Discards the totals after the catalog was reloaded."""
+        self._capacities.clear()
+
+    def healthy(self, entry: CatalogEntry | None) -> Instance | None:
+        """Returns the entry's instance if it is healthy and matches the selection."""
+        instance = None if entry is None else entry.instance
+        return instance if instance is not None and self._selection.takes(instance) else None
+
+    def advance(self, service: ServiceName, deltas: Sequence[Delta]) -> RuleChange:
+        """Accounts for all changes of a service since the last call; the catalog has them."""
+        capacity = self._capacities.pop(service, None)
+        if capacity is None:
+            capacity = Capacity()
+            for entry in self._catalog.entries(service):
+                self._add(capacity, entry, 1)
+            self._apply(capacity, deltas, -1)
+        before = capacity.rule()
+        self._apply(capacity, deltas, 1)
+        if self._catalog.service(service) is not None:
+            self._capacities[service] = capacity
+        return RuleChange(before, capacity.rule())
+
+    def _apply(self, capacity: Capacity, deltas: Sequence[Delta], direction: int) -> None:
+        for delta in deltas:
+            self._add(capacity, delta.before, -direction)
+            self._add(capacity, delta.after, direction)
+
+    def _add(self, capacity: Capacity, entry: CatalogEntry | None, count: int) -> None:
+        instance = self.healthy(entry)
+        if instance is not None:
+            capacity.add(instance, count)

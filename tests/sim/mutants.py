@@ -186,7 +186,7 @@ def _takes_older_snapshots() -> Patches:
     def handle(state: State, message: InstallSnapshot) -> None:
         state.follow(message.sender)
         meta = message.meta
-        if state.pending_snapshot is not None or state.log.applied < state.log.handed:
+        if state.pending_snapshot is not None or state.log.applied < state.log.applying:
             state.held_snapshot = message
             return
         state.log.restore(meta.index, meta.term)
@@ -202,7 +202,7 @@ def _watches_replay() -> Patches:
     restored = WatchHub.restored
 
     def again(self: WatchHub) -> None:
-        live = [each for interest in self._live.interests() for each in interest.watchers]
+        live = [each for interest in self._live.watched_ranges() for each in interest.watchers]
         restored(self)
         for watcher in live:
             watcher.next_revision = max(watcher.floor, 1)
@@ -361,7 +361,7 @@ def _watches_go_on() -> Patches:
 @_mutant("M30", "a hung disk is not detected", "edges")
 def _hung_disks_go_unnoticed() -> Patches:
     return [
-        patch.object(State, "disk_hangs", property(lambda self: False)),
+        patch.object(State, "disk_stalled", property(lambda self: False)),
         patch.object(DiskMonitor, "_is_stalled", lambda self: False),
     ]
 
@@ -381,7 +381,7 @@ def _reserves_no_descriptors() -> Patches:
 
 @_mutant("M33", "heartbeats queue behind client writes", "edges")
 def _sends_all_on_one_connection() -> Patches:
-    return [patch("kvstore.store.peers.outbox.LARGE", frozenset())]
+    return [patch("kvstore.store.peers.link.LARGE", frozenset())]
 
 
 @_mutant("M34", "the minimum lease TTL depends on each member's flags", "edges")

@@ -21,17 +21,17 @@ from tests.sim.world import MS, TICK, US
 
 __all__ = (
     "DISASTERS",
+    "EDGE_KINDS",
     "ENOUGH_FREE_BYTES",
     "FAULT_KINDS",
-    "EDGE_KINDS",
     "MIN_FREE_BYTES",
     "PROFILES",
     "SHORT_DISKS",
     "STALL_KINDS",
     "Params",
     "draw",
-    "overridden",
     "enable_low_disk_space",
+    "overridden",
 )
 
 PROFILES: Final = {
@@ -336,11 +336,9 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise followers catch up from the log on disk and rarely need a snapshot.
         params.choices["log.forgotten"] = 10_000
     if log.chance(1, 4):
-        params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
-            (1_000, 50_000)
-        )
+        params.bounds["kvstore.store.node.applier.MAX_RAFT_LOG_BYTES"] = log.pick((1_000, 50_000))
     if log.chance(1, 2):
-        params.bounds["kvstore.store.node.log_memory.REPLICATED_LOG_BYTES"] = 2_000
+        params.bounds["kvstore.store.node.applier.REPLICATED_LOG_BYTES"] = 2_000
     sweep = rng.fork("sweep")
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.
@@ -563,7 +561,7 @@ def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:
     settings = SelfPreservationSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
     return [
         ("kvstore.registry.catalog._DEFAULTS", settings),
-        ("kvstore.registry.limits.GUARD_HOLD_MAX_S", float(params.guard_hold_s)),
+        ("kvstore.registry.limits.SELF_PRESERVATION_HOLD_MAX_S", float(params.guard_hold_s)),
     ]
 
 

@@ -67,7 +67,9 @@ class DiagnosticsService(GrpcService):
             response.metrics = generate_latest(self._node.metrics.registry).decode()
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
-                status = await self._node.calls.call(self._node.member_id, BACKUP_STATUS, None, 1.0)
+                status = await self._node.peer_rpc.call(
+                    self._node.member_id, BACKUP_STATUS, None, 1.0
+                )
                 last = status.get("last") if isinstance(status, dict) else None
                 response.has_backup = bool(last)
                 response.backup_revision = last["revision"] if last else 0

@@ -9,11 +9,10 @@ from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.logins import PasswordLogin
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.metrics import GrpcCollector
 from kvstore.frontends.grpc.raft_position import serve_position
-from kvstore.frontends.grpc.services.auth import AuthService
+from kvstore.frontends.grpc.services.auth import AuthService, PasswordLogin, TokenService
 from kvstore.frontends.grpc.services.cluster import ClusterService
 from kvstore.frontends.grpc.services.election import ElectionService
 from kvstore.frontends.grpc.services.health import HealthService
@@ -24,7 +23,6 @@ from kvstore.frontends.grpc.services.maintenance import MaintenanceService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
 from kvstore.frontends.grpc.services.registry import RegistryApi
 from kvstore.frontends.grpc.services.secrets import SecretService
-from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.service import RegistryService
 from kvstore.security.settings import LoginConfig
@@ -78,11 +76,11 @@ def build_api(
     node: Node,
     registry: RegistryService | None = None,
     logins: LoginConfig | None = None,
-    vault: SecretCipher | None = None,
+    cipher: SecretCipher | None = None,
 ) -> GrpcApi:
     """Creates the core's services of a node, including the registry's if there is one.
 
-    `logins` configures authentication and defaults to etcd's behavior. `vault` decrypts stored
+    `logins` configures authentication and defaults to etcd's behavior. `cipher` decrypts stored
     secrets; without it, secrets are unavailable. Raises BadKeyError if the
     token signing key is unusable.
     """
@@ -90,7 +88,7 @@ def build_api(
     config = logins or LoginConfig()
     interceptors = Interceptors(node, config)
     health = HealthService(node, interceptors)
-    secrets = SecretService(node, interceptors, vault)
+    secrets = SecretService(node, interceptors, cipher)
     members = None
     if registry is not None:
         members = MemberBarrier(node)
