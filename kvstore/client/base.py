@@ -58,7 +58,8 @@ __all__ = (
 
 _serialize = operator.methodcaller("SerializeToString")
 
-_LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""None on Windows, which has no `clock_gettime`."""
 
 _RETIRED_PREFIX = "before "
 _UNREACHABLE_MARKERS = ("refused", "No route", "unreachable", "imed out", "imeout", "resolution")
@@ -352,7 +353,7 @@ def connection_of(client: ClientBase[C] | C) -> C:
 
 def lease_clock() -> float:
     """Returns a monotonic time that includes system suspend, during which leases keep aging."""
-    return time.clock_gettime(_LEASE_CLOCK)
+    return time.monotonic() if _LEASE_CLOCK is None else time.clock_gettime(_LEASE_CLOCK)
 
 
 def check_process(pid: int) -> None:

@@ -33,6 +33,11 @@ class Tunnels:
     """The TLS tunnels of one client."""
 
     def __init__(self, tls: Tls) -> None:
+        if not hasattr(asyncio, "start_unix_server"):
+            raise ValueError(
+                "cannot skip certificate verification: this platform has no Unix sockets; "
+                "specify the CA bundle instead (ca=)"
+            )
         self._tls = tls
         self._context = context_of(tls, verify=False)
         self._directory = Path(tempfile.mkdtemp(prefix="kvstore-"))

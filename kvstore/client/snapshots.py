@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import TracebackType
@@ -16,6 +16,11 @@ from kvstore.client.call import Method
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.values import SnapshotInfo
 from kvstore.pb import rpc_pb2 as pb
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
 
 __all__ = ("SNAPSHOT", "SnapshotCheck", "SnapshotTarget", "Target")
 
@@ -113,8 +118,11 @@ class SnapshotTarget:
         # Keep the temporary file open, and therefore locked, so that no other process removes it.
         with self._file:
             try:
+                # Windows has no such locks, and can neither rename nor remove an open file.
+                with nullcontext() if fcntl else self._file:
+                    if kind is None:
+                        self.finish()
                 if kind is None:
-                    self.finish()
                     self._part.replace(self._path)
                     _sync_directory(self._path.parent)
                     return
@@ -127,7 +135,7 @@ class SnapshotTarget:
 def _sync_directory(path: Path) -> None:
     """Makes a rename durable, unless the directory is write-only or cannot be synced at all."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
@@ -145,23 +153,24 @@ def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
     for number in count(1):
         path = Path(f"{target}.part" if number == 1 else f"{target}.{number}.part")
         with suppress(OSError), path.open("r+b") as leftover:
-            if _try_lock(leftover, fcntl.LOCK_EX | fcntl.LOCK_NB) and _is_at(leftover, path):
+            if _try_lock(leftover, wait=False) and _is_at(leftover, path):
                 path.unlink()
         with suppress(FileExistsError):
             # Restrict access, because a backup contains all values and password hashes.
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            temp_file = os.fdopen(os.open(path, flags, 0o600), "wb")
-            _try_lock(temp_file, fcntl.LOCK_EX)
+            temp_file = open(path, "xb", opener=partial(os.open, mode=0o600))  # noqa: SIM115
+            _try_lock(temp_file, wait=True)
             if _is_at(temp_file, path):
                 return path, temp_file
             temp_file.close()  # another process removed it as abandoned before it was locked
     raise AssertionError("unreachable")
 
 
-def _try_lock(file: BinaryIO, operation: int) -> bool:
+def _try_lock(file: BinaryIO, *, wait: bool) -> bool:
     """Returns whether the lock was acquired. Without lock support, stale files are not removed."""
+    if fcntl is None:
+        return False
     try:
-        fcntl.flock(file, operation)
+        fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
     except OSError:
         return False
     return True

@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvstore.base.tls_contexts import new_context
@@ -126,10 +127,11 @@ def _in_file(pair: bytes) -> Iterator[str]:
         return
     import tempfile
 
-    with tempfile.NamedTemporaryFile() as named:  # readable only by the owner
-        named.write(pair)
-        named.flush()
-        yield named.name
+    # Only the owner can read the directory. Windows could not reopen a NamedTemporaryFile.
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "certificate")
+        path.write_bytes(pair)
+        yield str(path)
 
 
 class _EncryptedKeyError(Exception):
@@ -237,8 +239,14 @@ def _no_tls(endpoint: Endpoint) -> TlsDiagnosis:
 def _describe_verification_error(
     error: ssl.SSLCertVerificationError, endpoint: Endpoint, tls: _TlsSettings, name: str
 ) -> str:
-    certificate = _certificate_of(endpoint, tls, name)
     subject = f"the certificate of {endpoint.text}"
+    try:
+        certificate = _certificate_of(endpoint, tls, name)
+    except ImportError:  # kvstore-client does not require cryptography
+        return (
+            f"cannot verify {subject} ({error.verify_message}); check the endpoint and the CA "
+            "bundle (ca=), or install cryptography for details"
+        )
     if error.verify_code == _EXPIRED and certificate.not_valid_after_utc > datetime.now(UTC):
         return f"a CA certificate in the chain of {subject} has expired; replace it on the server"
     if error.verify_code == _EXPIRED:

@@ -6,14 +6,19 @@ from collections.abc import Callable
 from types import CellType
 from typing import Self, Unpack
 
-import aiohttp
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
-from multidict import CIMultiDict
-
 from kvstore.client import AsyncClient, DeadlineError, UnavailableError
 from kvstore.client.registry import Failure, deadline
 from kvstore.integrations.exchange import IDEMPOTENT_METHODS, Exchange, shortest
 from kvstore.integrations.services import DiscoveryOptions, Route, Router, Service
+
+try:
+    import aiohttp
+    from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
+    from multidict import CIMultiDict
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "kvstore.integrations.aiohttp requires aiohttp; run: pip install aiohttp", name="aiohttp"
+    ) from error
 
 __all__ = ("Service", "ServiceMiddleware")
 

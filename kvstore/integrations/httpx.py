@@ -16,7 +16,7 @@ try:
     import httpx
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "kvstore.integrations.httpx requires httpx; run: pip install 'kvstore[httpx]'", name="httpx"
+        "kvstore.integrations.httpx requires httpx; run: pip install httpx", name="httpx"
     ) from error
 
 __all__ = ("AsyncServiceTransport", "Service", "ServiceTransport")

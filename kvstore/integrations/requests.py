@@ -19,7 +19,7 @@ try:
     from urllib3.util.ssl_match_hostname import CertificateError
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "kvstore.integrations.requests requires requests; run: pip install 'kvstore[requests]'",
+        "kvstore.integrations.requests requires requests; run: pip install requests",
         name="requests",
     ) from error
 

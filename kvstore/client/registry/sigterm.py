@@ -58,8 +58,9 @@ class SigtermHandler:
     def forward_signal(self) -> None:
         """Forwards the signal after deregistration. May be called from any thread."""
         main = threading.main_thread().ident
-        if is_patched():
-            # The ident is a greenlet's, and the caller already runs in the native main thread.
+        if is_patched() or not hasattr(signal, "pthread_kill"):
+            # Under gevent, the ident is a greenlet's, and the caller already runs in the native
+            # main thread. Windows cannot signal a thread.
             signal.raise_signal(signal.SIGTERM)
         elif main is not None:
             # Signal the main thread directly, so that it is woken from any system call.

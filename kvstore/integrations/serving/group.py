@@ -6,11 +6,18 @@ a forked child does not inherit it.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import tempfile
 
-__all__ = ("WorkerGroup",)
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+__all__ = ("SUPPORTED", "WorkerGroup")
+
+SUPPORTED = fcntl is not None
+"""Whether this platform has record locks."""
 
 # Offsets of the locked bytes.
 _SERVING = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 
+from kvstore.integrations.serving.group import SUPPORTED
 from kvstore.integrations.serving.options import RegistrationOptions, check_options
 from kvstore.integrations.serving.servers import (
     after_gunicorn_worker_init,
@@ -29,8 +30,14 @@ class Registrar:
         check_options(service, options)
         self._service = service
         self._options = options
-        self._settled = False
-        if not self.attach():
+        self._settled = not SUPPORTED
+        if not SUPPORTED:
+            logger.warning(
+                "service %s is not registered: the middleware needs POSIX locks and signals; on "
+                "this platform, use `Registry.register`",
+                service,
+            )
+        elif not self.attach():
             on_asgi_server_start(self.attach)
             # With `gunicorn --preload`, this is the supervisor.
             os.register_at_fork(after_in_child=lambda: after_gunicorn_worker_init(self.attach))

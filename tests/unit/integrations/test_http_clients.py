@@ -475,9 +475,9 @@ def test_adapter_cannot_be_pickled() -> None:
         pickle.dumps(ServiceAdapter(Client))
 
 
-@pytest.mark.parametrize("name", ["httpx", "requests"])
-def test_missing_library_names_the_extra(name: str, monkeypatch) -> None:
+@pytest.mark.parametrize("name", ["aiohttp", "httpx", "requests"])
+def test_missing_library_names_the_package(name: str, monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.delitem(sys.modules, f"kvstore.integrations.{name}")
-    with pytest.raises(ImportError, match=rf"pip install 'kvstore\[{name}\]'"):
+    with pytest.raises(ImportError, match=f"pip install {name}$"):
         importlib.import_module(f"kvstore.integrations.{name}")
