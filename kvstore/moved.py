@@ -67,10 +67,16 @@ class AliasFinder:
             return _spec(name, _ModuleAlias(current)) if _exists(current) else None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
-            return _spec(name, _RemovedModule()) if name in NAMES else None
+            return _spec(name, _RemovedModule()) if _was_removed(name) else None
         if name in NAMES or isinstance(spec.loader, ExtensionFileLoader):
             spec.loader = _LoaderWithAliases(spec.loader)  # type: ignore[assignment]
         return spec
+
+
+def _was_removed(module: str) -> bool:
+    """Tells a dissolved module from one that is not installed, as in kvstore-client."""
+    homes = [target.rpartition(".")[0] for target in _pairs(NAMES.get(module, "")).values()]
+    return bool(homes) and all(homes) and _exists(homes[0])
 
 
 def _spec(name: str, loader: Any) -> ModuleSpec:
