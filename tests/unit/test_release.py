@@ -72,5 +72,6 @@ def test_release_builds_from_a_fresh_clone(tmp_path: Path) -> None:
     subprocess.run(["sha256sum", "-c", "--quiet", "SHA256SUMS"], cwd=result, check=True)
     kinds = {re.sub(r"^kvstore[-_]\d+\.\d+\.\d+", "", path.name) for path in result.iterdir()}
     assert {".tar.gz", "-py3-none-any.whl", ".cdx.json", ".changelog", "SHA256SUMS"} <= kinds
+    assert len(list(result.glob("kvstore_client-*"))) == 2
     assert any("manylinux" in kind for kind in kinds)
     assert any(re.fullmatch(r"-linux-\w+\.tar\.gz", kind) for kind in kinds)
