@@ -6,6 +6,8 @@ example, `error == errors.COMPACTED` is true if the server sent that message.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum
 
 from kvstore import errors as catalogue
@@ -43,6 +45,7 @@ __all__ = (
     "WatchCanceled",
     "WatchCompacted",
     "from_status",
+    "preserve_error",
 )
 
 
@@ -332,3 +335,24 @@ def _outcome(code: Code, message: str, entry: EtcdError | None, write: bool) -> 
     if code is Code.INTERNAL and message.startswith(DESERIALIZATION_ERROR):
         return Outcome.APPLIED
     return Outcome.UNKNOWN if code in _UNKNOWN_OUTCOME_CODES else Outcome.NOT_APPLIED
+
+
+@contextmanager
+def preserve_error(failure: object) -> Iterator[None]:
+    """Wraps cleanup code, logging its KvError instead of raising it if `failure` is set.
+
+    An outage often makes both the block and the cleanup fail. Only the block's exception shows
+    whether its last write was applied.
+    """
+    try:
+        yield
+    except KvError as error:
+        if failure is None:
+            raise
+        import logging  # not at the top, because the CLI starts faster without it
+
+        # A closed client, or one inherited through a fork, has nothing left to clean up.
+        level = logging.DEBUG if isinstance(error, ClientClosedError) else logging.WARNING
+        logging.getLogger("kvstore.client").log(
+            level, "cleanup after %r also failed: %s", failure, error
+        )

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Unpack
 
 from kvstore.integrations.serving import RegistrationOptions
-from kvstore.integrations.serving.registrar import Registrar
+from kvstore.integrations.serving.worker import Registrar
 
 __all__ = ("RegistrationMiddleware",)
 

@@ -9,13 +9,15 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any, Generic, NamedTuple, Self, TypedDict, TypeVar
 
-from kvstore.client import AsyncClient, Client, DeadlineError
+from kvstore.client import AsyncClient, Client, DeadlineError, KvError
 from kvstore.client.registry import (
     Balancer,
     Bulkhead,
     CircuitBreaker,
+    Failure,
     Health,
     NoInstanceError,
     Outliers,
@@ -24,13 +26,14 @@ from kvstore.client.registry import (
     Selection,
     timeout_s,
 )
+from kvstore.client.registry.failures import UNAVAILABLE_STATUSES, judge, status_of
 from kvstore.client.registry.limits import READY_TIMEOUT_S
+from kvstore.client.registry.liveness import Liveness
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY
-from kvstore.integrations.breakers import DefaultBreakers
 from kvstore.model.foreign_names import label_of
 from kvstore.model.names import check_label
 
-__all__ = ("SERVICES_MAX", "DiscoveryOptions", "Route", "Router", "Service")
+__all__ = ("SERVICES_MAX", "DiscoveryOptions", "Route", "Router", "Service", "DefaultBreakers")
 
 PoolT = TypeVar("PoolT")
 
@@ -365,3 +368,33 @@ async def _close_with_loop(scope: _Scope[Any]) -> None:
     with suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
     await _close_async(scope.end(close=True))
+
+
+# ---- breakers -----------------------------------------------------------------------------------
+# The default circuit breakers of a service, which reject only requests that are likely to fail.
+
+
+_BREAKERS_MAX = 256
+
+
+class DefaultBreakers:
+    """One breaker for each recently used path, and one for the time when no instance responds."""
+
+    def __init__(self, name: str, liveness: Liveness) -> None:
+        self.liveness = liveness
+        self._breaker = lru_cache(_BREAKERS_MAX)(
+            lambda generation, path: CircuitBreaker(name, judge=self._judge)
+        )
+
+    def for_path(self, path: str) -> CircuitBreaker:
+        """Returns the breaker for a request. A new instance replaces all breakers."""
+        liveness = self.liveness
+        return self._breaker(liveness.generation, "" if liveness.all_unresponsive() else path)
+
+    def _judge(self, error: BaseException) -> Failure:
+        """Counts only failures that show that no instance is available to serve the request."""
+        status = status_of(error)
+        unavailable = status is None or status in UNAVAILABLE_STATUSES
+        if isinstance(error, KvError) or not unavailable or not self.liveness.all_failing():
+            return Failure.CALLER
+        return judge(error)

@@ -7,7 +7,7 @@ from typing import Unpack
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from kvstore.integrations.serving import RegistrationOptions
-from kvstore.integrations.serving.registrar import Registrar
+from kvstore.integrations.serving.worker import Registrar
 
 __all__ = ("RegistrationMiddleware",)
 

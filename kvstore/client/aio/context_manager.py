@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Self
 
-from kvstore.client.cleanup import preserve_error
+from kvstore.client.errors import preserve_error
 
 __all__ = ("AutoStarted", "ContextManagerBase")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Self
 
-from kvstore.client.cleanup import preserve_error
+from kvstore.client.errors import preserve_error
 
 __all__ = ("AutoStarted", "ContextManagerBase")
 

@@ -24,13 +24,15 @@ from kvstore.client.base import ConnectionBase, method_on
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
-from kvstore.client.greenlets import cooperate_with_gevent, is_patched, spawn_from_signal_handler
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import (
     Stream,
     close_channels,
+    cooperate_with_gevent,
     finite_timeout,
+    is_patched,
     join_threads,
+    spawn_from_signal_handler,
     start_thread,
 )
 

@@ -12,7 +12,7 @@ from kvstore.client import lazy
 if TYPE_CHECKING:
     from kvstore.client.recipes.barrier import BarrierRecipe, DoubleBarrierRecipe
     from kvstore.client.recipes.counter import CounterRecipe, Number
-    from kvstore.client.recipes.holder import HolderRecipe
+    from kvstore.client.recipes.holder import HolderRecipe, PartyRecipe
     from kvstore.client.recipes.lock import (
         ExclusiveRecipe,
         LeadershipRecipe,
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
         PartitionState,
         divide,
     )
-    from kvstore.client.recipes.party import PartyRecipe
     from kvstore.client.recipes.queue import PRIORITY_DEFAULT, LockingQueueRecipe, QueueRecipe
     from kvstore.client.recipes.steps import (
         UNLIMITED,
@@ -134,7 +133,6 @@ _MODULES = (
     "barrier",
     "counter",
     "partitioner",
-    "party",
     "queue",
 )
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from kvstore.client.greenlets import is_patched
+from kvstore.client.threads import is_patched
 
 __all__ = ("SigtermHandler",)
 

@@ -14,6 +14,7 @@ import os
 import signal
 import socket
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -31,13 +32,24 @@ from kvstore.client.registry.limits import (
     REGISTER_RETRY_MAX_S,
     REGISTER_TIMEOUT_S,
 )
-from kvstore.integrations.serving.group import WorkerGroup
-from kvstore.integrations.serving.options import RegistrationOptions
-from kvstore.integrations.serving.servers import Server, parent_holds
+from kvstore.integrations.serving.options import RegistrationOptions, check_options
+from kvstore.integrations.serving.servers import (
+    Server,
+    after_gunicorn_worker_init,
+    find_server,
+    on_asgi_server_start,
+    parent_holds,
+    sigterm_owner,
+)
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.addresses import default_instance_id
 
-__all__ = ("WorkerRegistration",)
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+__all__ = ("WorkerRegistration", "WorkerGroup", "Registrar")
 
 logger = logging.getLogger("kvstore.integrations")
 
@@ -228,3 +240,114 @@ def _wait(condition: Callable[[], bool], timeout_s: float = float("inf")) -> boo
             return False
         time.sleep(_POLL_S)
     return True
+
+
+# ---- group --------------------------------------------------------------------------------------
+# Tells the workers of one server whether any of them is still serving.
+#
+# They hold POSIX record locks on an empty file. The kernel releases a lock when its process dies,
+# and a forked child does not inherit it.
+
+
+# Offsets of the locked bytes.
+_SERVING = 0
+_DRAINING = 1
+
+
+class WorkerGroup:
+    """The workers that use the same `name`. No method blocks, so gevent workers can call them."""
+
+    def __init__(self, name: str) -> None:
+        """Opens the lock file. Raises OSError if that fails or another user owns the file."""
+        path = os.path.join(tempfile.gettempdir(), f"kvstore-{os.geteuid()}-{name}.lock")
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        if os.fstat(self._file).st_uid != os.geteuid():
+            os.close(self._file)
+            raise PermissionError(f"{path} belongs to another user")
+
+    def join(self) -> bool:
+        """Marks this worker as serving. If the result is false, try again."""
+        return self._lock(fcntl.LOCK_SH, _SERVING)
+
+    def leave(self) -> None:
+        """Marks this worker as no longer serving."""
+        self._lock(fcntl.LOCK_UN, _SERVING)
+
+    def is_empty(self) -> bool:
+        """Returns whether all workers have left. Concurrent calls can cause a false negative."""
+        empty = self._lock(fcntl.LOCK_EX, _SERVING)
+        self.leave()
+        return empty
+
+    def begin_drain(self) -> bool:
+        """Returns whether this worker may deregister. Only one at a time may."""
+        return self._lock(fcntl.LOCK_EX, _DRAINING)
+
+    def end_drain(self) -> None:
+        """Releases the lock taken by `begin_drain`."""
+        self._lock(fcntl.LOCK_UN, _DRAINING)
+
+    def _lock(self, operation: int, offset: int) -> bool:
+        flags = operation if operation == fcntl.LOCK_UN else operation | fcntl.LOCK_NB
+        try:
+            fcntl.lockf(self._file, flags, 1, offset)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+
+# ---- registrar ----------------------------------------------------------------------------------
+# Starts a `WorkerRegistration` in each worker process that serves an application.
+
+
+_started: list[object] = []
+"""Prevents duplicates if a module is loaded twice, as by `uvicorn.run("main:app")` in main.py."""
+
+
+class Registrar:
+    """The part of the middleware that is the same for WSGI and ASGI."""
+
+    def __init__(self, service: str, options: RegistrationOptions) -> None:
+        check_options(service, options)
+        self._service = service
+        self._options = options
+        self._settled = fcntl is None
+        if fcntl is None:
+            logger.warning(
+                "service %s is not registered: the middleware needs POSIX locks and signals; on "
+                "this platform, use `Registry.register`",
+                service,
+            )
+        elif not self.attach():
+            on_asgi_server_start(self.attach)
+            # With `gunicorn --preload`, this is the supervisor.
+            os.register_at_fork(after_in_child=lambda: after_gunicorn_worker_init(self.attach))
+
+    def attach(self) -> bool:
+        """Starts the registration if this is a worker. Returns whether nothing is left to do."""
+        if self._settled:
+            return True
+        owner = sigterm_owner()
+        # Another middleware may have registered the same server as a different service.
+        server = owner.server if isinstance(owner, WorkerRegistration) else find_server()
+        if server is None:
+            return False
+        registration = (server, self._service, self._options)
+        try:
+            if registration not in _started:
+                WorkerRegistration(*registration).start()
+                _started.append(registration)
+        except ValueError:  # signal handlers can be installed only in the main thread
+            return False
+        self._settled = True
+        return True
+
+    def on_call(self) -> None:
+        """Attaches to the server that calls the application, or warns once if it is unknown."""
+        if not self.attach():
+            self._settled = True
+            logger.warning(
+                "service %s is not registered: found no uvicorn or Daphne server or gunicorn WSGI "
+                "worker in this process; for other servers, use `kvstore agent run`",
+                self._service,
+            )

@@ -20,7 +20,7 @@ import requests
 
 from kvstore.client import AsyncClient, Client, ClientClosedError
 from kvstore.client.registry import CircuitBreaker, RetryPolicy, Status, liveness
-from kvstore.integrations import breakers, services
+from kvstore.integrations import services
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
@@ -323,7 +323,7 @@ def test_a_failing_path_does_not_block_the_others(site: Site, library) -> None:
 def test_a_new_instance_ends_the_wait_of_the_default_breaker(
     site: Site, library, monkeypatch
 ) -> None:
-    monkeypatch.setattr(breakers, "CircuitBreaker", partial(CircuitBreaker, open_s=600))
+    monkeypatch.setattr(services, "CircuitBreaker", partial(CircuitBreaker, open_s=600))
     site.register("127.0.0.1", port=site.closed_port())
     caller = site.open(library, retry=RetryPolicy(attempts=1))
     for number in range(11):
