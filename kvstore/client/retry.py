@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable
 
 from kvstore import errors as catalogue
+from kvstore.base.backoff import exponential_s
 from kvstore.client.call import Effect
 from kvstore.client.errors import (
     ConnectError,
@@ -52,7 +53,7 @@ _REJECTED_BEFORE_APPLY = frozenset(
 
 def backoff_s(rounds: int, random: Callable[[], float], limit_s: float = BACKOFF_MAX_S) -> float:
     """Returns the exponential backoff, with jitter, after `rounds` failed rounds (at least 1)."""
-    backoff = min(BACKOFF_FIRST_S * 2.0 ** min(rounds - 1, 16), limit_s)
+    backoff = exponential_s(rounds, BACKOFF_FIRST_S, limit_s)
     return backoff * (1 + BACKOFF_JITTER * (2 * random() - 1))
 
 

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from typing import Any, Final
 
 from kvstore.base.async_import import load
+from kvstore.base.backoff import exponential_s
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS
 
@@ -115,8 +116,8 @@ async def _back_off(attempts: _Attempts) -> None:
     if attempts.failures < _FREE_FAILURES:
         return
     async with attempts.backoff_lock:
-        doublings = min(attempts.failures - _FREE_FAILURES, 10)
-        await asyncio.sleep(min(_FIRST_WAIT_S * 2**doublings, _LONGEST_WAIT_S))
+        delayed = attempts.failures - _FREE_FAILURES + 1
+        await asyncio.sleep(exponential_s(delayed, _FIRST_WAIT_S, _LONGEST_WAIT_S))
 
 
 async def _load_bcrypt() -> Any:

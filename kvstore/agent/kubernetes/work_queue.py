@@ -12,13 +12,14 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 from kvstore.agent.kubernetes import limits
+from kvstore.base.backoff import exponential_s
 
 K = TypeVar("K", bound=Hashable)
 
 
 def backoff_s(failures: int) -> float:
     """Returns the delay, with jitter, after a number of consecutive failures (at least 1)."""
-    delay_s = min(limits.BACKOFF_MIN_S * 2.0 ** min(failures - 1, 16), limits.BACKOFF_MAX_S)
+    delay_s = exponential_s(failures, limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
     return delay_s * random.uniform(0.75, 1.0)
 
 

@@ -16,6 +16,7 @@ from enum import StrEnum
 from math import ceil, inf
 from typing import Generic, NamedTuple, TypeVar
 
+from kvstore.base.backoff import exponential_s
 from kvstore.client.endpoints import Endpoint, outgoing_address
 from kvstore.client.errors import KvError
 from kvstore.client.registry.limits import (
@@ -220,7 +221,7 @@ class RegistrationBase:
                 self._state = RegistrationState.LATE
             backoff = HEARTBEAT_RETRY_S
             if self._state is RegistrationState.REGISTERING:
-                backoff = min(backoff * 2.0 ** min(self._failures - 1, 8), REGISTER_RETRY_MAX_S)
+                backoff = exponential_s(self._failures, backoff, REGISTER_RETRY_MAX_S)
             self._due = now + backoff * (0.5 + self._random())
 
     def _end(self) -> None:

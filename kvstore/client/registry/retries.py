@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvstore.base.backoff import exponential_s
+
 __all__ = ("NO_RETRY", "RetryBudget", "RetryPolicy")
 
 
@@ -35,7 +37,7 @@ class RetryPolicy:
 
     def pause_s(self, failures: int, random: Callable[[], float]) -> float:
         """Returns a random backoff in seconds for the given number of failures."""
-        return random() * float(min(self.first_s * 2.0 ** (failures - 1), self.max_s))
+        return random() * exponential_s(failures, self.first_s, self.max_s)
 
 
 NO_RETRY = RetryPolicy(attempts=1)

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.backoff import exponential_s
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
@@ -134,19 +135,21 @@ class Interception:
         self._proxy.rewrite()
         outbound = tuple(outbound)
         clock = asyncio.get_running_loop().time
-        backoff_s, end = limits.LISTENER_POLL_S, clock() + limits.LISTENER_TIMEOUT_S
+        polls, end = 0, clock() + limits.LISTENER_TIMEOUT_S
         hosts_by_address = {each.listen[0]: each.host for each in outbound}
         try:
             while clock() < end:
                 missing = hosts_by_address.keys() - await self._proxy.admin.listening()
                 if not missing:
                     return
-                if backoff_s == limits.LISTENER_POLL_S:
+                if not polls:
                     await asyncio.gather(
                         *(self._request_cluster(at, hosts_by_address[at]) for at in missing)
                     )
-                await asyncio.sleep(backoff_s)
-                backoff_s *= 2
+                polls += 1
+                await asyncio.sleep(
+                    exponential_s(polls, limits.LISTENER_POLL_S, limits.LISTENER_TIMEOUT_S)
+                )
             problem = f"not listening on {', '.join(sorted(missing))}"
         except (AdminError, OSError) as error:
             problem = str(error)
