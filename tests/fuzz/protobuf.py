@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from kvstore.store.statemachine.wire import varint
+from kvstore.base.protobuf_wire import varint
 
 __all__ = ("WORDS", "repairer", "unreadable")
 

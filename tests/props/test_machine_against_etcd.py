@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.protobuf_wire import bytes_field, int_field
 from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import (
     HashKVRequest,
@@ -22,7 +23,6 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store.statemachine import StateMachine, run
-from kvstore.store.statemachine.wire import bytes_field, int_field
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.etcd import Etcd, etcdctl, running_etcd
 from tests.unit.store.statemachine.kit import Bench

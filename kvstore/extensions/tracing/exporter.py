@@ -22,6 +22,7 @@ from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from prometheus_client import CollectorRegistry, Counter
 
+from kvstore.base.protobuf_wire import bytes_field, varint
 from kvstore.extensions.tracing.requests import RequestTrace
 from kvstore.extensions.tracing.settings import TracingConfig
 from kvstore.store.node.stages import Stage
@@ -190,34 +191,21 @@ EXPORT_METHOD: Final = "/opentelemetry.proto.collector.trace.v1.TraceService/Exp
 _TIMES: Final = struct.Struct("<BQBQ")
 
 
-def _varint(number: int) -> bytes:
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
-    return bytes(encoded)
-
-
 def _number(field: int, value: int) -> bytes:
-    return _varint(field << 3) + _varint(value % 2**64)
-
-
-def _bytes(field: int, value: bytes) -> bytes:
-    return _varint(field << 3 | 2) + _varint(len(value)) + value
+    return varint(field << 3) + varint(value)
 
 
 def _text(field: int, value: str) -> bytes:
-    return _bytes(field, value.encode(errors="replace"))
+    return bytes_field(field, value.encode(errors="replace"))
 
 
 def _attributes(field: int, attributes: Mapping[str, object]) -> bytes:
     """Encodes a repeated `KeyValue` field, whose values are integers or strings."""
     return b"".join(
-        _bytes(
+        bytes_field(
             field,
             _text(1, key)
-            + _bytes(2, _number(3, value) if type(value) is int else _text(1, str(value))),
+            + bytes_field(2, _number(3, value) if type(value) is int else _text(1, str(value))),
         )
         for key, value in attributes.items()
     )
@@ -229,20 +217,24 @@ def encode_span(span: ReadableSpan) -> bytes:
     assert context is not None
     return b"".join(
         (
-            _bytes(1, context.trace_id.to_bytes(16)),
-            _bytes(2, context.span_id.to_bytes(8)),
+            bytes_field(1, context.trace_id.to_bytes(16)),
+            bytes_field(2, context.span_id.to_bytes(8)),
             _text(3, context.trace_state.to_header()),
-            b"" if parent is None else _bytes(4, parent.span_id.to_bytes(8)),
+            b"" if parent is None else bytes_field(4, parent.span_id.to_bytes(8)),
             _text(5, span.name),
             _number(6, span.kind.value + 1),  # OTLP reserves 0 for "unspecified"
             _TIMES.pack(7 << 3 | 1, span.start_time, 8 << 3 | 1, span.end_time),
             _attributes(9, span.attributes or {}),
-            _bytes(15, _number(3, span.status.status_code.value)),
+            bytes_field(15, _number(3, span.status.status_code.value)),
         )
     )
 
 
 def encode_request(resource: Resource, scope_name: str, spans: Iterable[bytes]) -> bytes:
     """Returns an export request for encoded spans."""
-    scope_spans = _bytes(1, _text(1, scope_name)) + b"".join(_bytes(2, span) for span in spans)
-    return _bytes(1, _bytes(1, _attributes(1, resource.attributes)) + _bytes(2, scope_spans))
+    scope_spans = bytes_field(1, _text(1, scope_name)) + b"".join(
+        bytes_field(2, span) for span in spans
+    )
+    return bytes_field(
+        1, bytes_field(1, _attributes(1, resource.attributes)) + bytes_field(2, scope_spans)
+    )

@@ -18,6 +18,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from kvstore.base.protobuf_wire import read_varint
 from kvstore.frontends.etcd_json.decoding import enum_numbers, is_repeated
 from kvstore.frontends.etcd_json.limits import CHUNK_BYTES
 
@@ -165,27 +166,15 @@ def _runs(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
     """
     run, start, content, offset = 0, 0, 0, 0
     while offset < len(payload):
-        tag, inside = _varint(payload, offset)
+        tag, inside = read_varint(payload, offset, len(payload))
         if tag & 7 == 2:
-            length, inside = _varint(payload, inside)
+            length, inside = read_varint(payload, inside, len(payload))
             end = inside + length
         else:
-            _, end = _varint(payload, inside)
+            _, end = read_varint(payload, inside, len(payload))
         if offset > start and (tag >> 3 != run or end - start > CHUNK_BYTES):
             yield run, start, content, offset
             start = offset
         run, content, offset = tag >> 3, inside, end
     if offset > start:
         yield run, start, content, offset
-
-
-def _varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Decodes a varint. Returns the value and the next offset."""
-    value = shift = 0
-    while True:
-        byte = data[offset]
-        offset += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, offset
-        shift += 7

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
+from kvstore.base.protobuf_wire import varint
+
 
 def serialize(message: Message, header: bytes = b"") -> bytes:
     """Serializes a response, prepending `header`, the already encoded header field."""
@@ -12,16 +14,10 @@ def serialize(message: Message, header: bytes = b"") -> bytes:
 
 
 def length_delimited(field: int, content: bytes) -> bytes:
-    """Encodes a bytes, string or message field as tag, length and content. `field` must be at most
-    15."""
+    """Encodes a bytes, string or message field as tag, length and content."""
     return prefix(field, len(content)) + content
 
 
 def prefix(field: int, length: int) -> bytes:
     """Encodes the tag and length that precede a length-delimited field's content."""
-    head = bytearray((field << 3 | 2,))
-    while length > 0x7F:
-        head.append(length & 0x7F | 0x80)
-        length >>= 7
-    head.append(length)
-    return bytes(head)
+    return varint(field << 3 | 2) + varint(length)

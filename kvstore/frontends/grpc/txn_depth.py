@@ -5,6 +5,8 @@ The decoder fails at 100 nested messages, and some versions do not report that a
 
 from __future__ import annotations
 
+from kvstore.base.protobuf_wire import read_varint
+
 _SUCCESS, _FAILURE = 2 << 3 | 2, 3 << 3 | 2
 """Field tags of the two operation lists in a TxnRequest."""
 _REQUEST_TXN = 4 << 3 | 2
@@ -24,16 +26,16 @@ def nesting_depth(payload: bytes) -> int:
         offset, end, depth = pending.pop()
         deepest = max(deepest, depth)
         while offset < end:
-            tag, offset = _varint(payload, offset, end)
+            tag, offset = read_varint(payload, offset, end)
             kind = tag & 7
             if kind == _VARINT:
-                _, offset = _varint(payload, offset, end)
+                _, offset = read_varint(payload, offset, end)
             elif kind == _FIXED64:
                 offset += 8
             elif kind == _FIXED32:
                 offset += 4
             elif kind == _BYTES:
-                length, offset = _varint(payload, offset, end)
+                length, offset = read_varint(payload, offset, end)
                 if length > end - offset:
                     break
                 if tag in ((_REQUEST_TXN,) if depth % 2 else (_SUCCESS, _FAILURE)):
@@ -42,17 +44,3 @@ def nesting_depth(payload: bytes) -> int:
             else:
                 break
     return deepest // 2
-
-
-def _varint(data: bytes, offset: int, end: int) -> tuple[int, int]:
-    """Decodes a varint. Returns the value and the next offset, which is `end` if the varint is
-    truncated."""
-    value = shift = 0
-    while offset < end and shift < 70:
-        byte = data[offset]
-        offset += 1
-        value |= (byte & 0x7F) << shift
-        shift += 7
-        if byte < 0x80:
-            return value, offset
-    return value, end

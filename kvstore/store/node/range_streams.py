@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.interfaces import StateReader
 from kvstore.store.node.limits import (
@@ -14,7 +15,6 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.ranges import RangeResult
-from kvstore.store.statemachine.wire import varint
 
 
 class _Page(NamedTuple):

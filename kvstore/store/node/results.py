@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from kvstore.base.protobuf_wire import bytes_field, int_field
 from kvstore.store.statemachine import ApplyResult, BatchOutcome, Member, read_outcomes
-from kvstore.store.statemachine.wire import bytes_field, int_field
 
 __all__ = (
     "ReadResult",

@@ -8,11 +8,11 @@ be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.health
 from __future__ import annotations
 
 from kvstore import errors
+from kvstore.base.protobuf_wire import bytes_field, int_field
 from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.tables import ALARMS, member_id
-from kvstore.store.statemachine.wire import bytes_field, int_field
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.storage.store import ReadTxn
 

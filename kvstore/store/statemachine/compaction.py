@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.protobuf_wire import int_field, varint_bytes
 from kvstore.store.statemachine.limits import LOOK_BYTES, SWEPT_BYTES_PER_REVISION
 from kvstore.store.statemachine.meta import SweepState
 from kvstore.store.statemachine.overwritten import Overwritten
@@ -30,7 +31,7 @@ from kvstore.store.statemachine.tables import (
     revision_key,
     stamp_of,
 )
-from kvstore.store.statemachine.wire import int_field, is_first_version, key_span, varint_bytes
+from kvstore.store.statemachine.wire import is_first_version, key_span
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 _REVISION_END: Final = 16

@@ -23,6 +23,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
+from kvstore.base.protobuf_wire import varint_bytes
 from kvstore.store.statemachine.limits import (
     KEY_SWEEP_BYTES,
     KEY_SWEEP_LISTED,
@@ -43,7 +44,7 @@ from kvstore.store.statemachine.tables import (
     revision_key,
     stamp_of,
 )
-from kvstore.store.statemachine.wire import is_first_version, varint_bytes
+from kvstore.store.statemachine.wire import is_first_version
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 _LISTS: Final = b"swept/"

@@ -17,12 +17,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvstore import errors
+from kvstore.base.protobuf_wire import int_field
 from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
-from kvstore.store.statemachine.wire import int_field
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn, WriteTxn

@@ -15,6 +15,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.store.statemachine.folder_cache import FolderCache
 from kvstore.store.statemachine.limits import (
     RANGE_CACHE_BLOCKS,
@@ -25,7 +26,6 @@ from kvstore.store.statemachine.limits import (
 )
 from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, ordered_key
-from kvstore.store.statemachine.wire import varint
 
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16

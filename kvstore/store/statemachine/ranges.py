@@ -11,6 +11,7 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from kvstore import errors
+from kvstore.base.protobuf_wire import int_field, varint
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine.jobs import Job
@@ -36,7 +37,7 @@ from kvstore.store.statemachine.tables import (
     read_version,
     stamp_of,
 )
-from kvstore.store.statemachine.wire import int_field, pair, varint
+from kvstore.store.statemachine.wire import pair
 from kvstore.store.storage.store import ReadTxn
 
 _ORDER_NONE: Final = RangeRequest.SortOrder.NONE

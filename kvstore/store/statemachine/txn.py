@@ -13,6 +13,7 @@ from itertools import repeat
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore import errors
+from kvstore.base.protobuf_wire import bytes_field, int_field, varint
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -26,7 +27,6 @@ from kvstore.store.statemachine.limits import SLICE_OPERATIONS, SLICE_VALUES
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
 from kvstore.store.statemachine.ranges import RangeReader, select
 from kvstore.store.statemachine.tables import Version, range_bounds, read_version, revision_key
-from kvstore.store.statemachine.wire import bytes_field, int_field, varint
 from kvstore.store.statemachine.write_txn import PendingState
 
 _HEADER: Final = 1

@@ -9,37 +9,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.protobuf_wire import varint
+
 _MOD: Final = 0x18
 """The tag of a pair's mod_revision field."""
 _SHORT_KEY_END: Final = 2 + 0x7F
 """A pair's key ends at offset (second byte + 2), provided that the result does not exceed this."""
-
-_UNSIGNED_64: Final = (1 << 64) - 1
-_PAIR_BITS: Final = 14
-_PAIR: Final = (1 << _PAIR_BITS) - 1
-_BYTES: Final = tuple(bytes((n,)) for n in range(0x100))
-# Lookup tables for two varint bytes at a time: continuation pairs, and the final one or two bytes.
-_MIDDLE: Final = tuple(low + high for high in _BYTES[0x80:] for low in _BYTES[0x80:])
-_LAST: Final = _BYTES[:0x80] + tuple(low + high for high in _BYTES[1:0x80] for low in _BYTES[0x80:])
-
-
-def varint(number: int) -> bytes:
-    """Encodes an int64 as a varint. A negative number takes ten bytes."""
-    if 0 <= number <= _PAIR:
-        return _LAST[number]
-    number &= _UNSIGNED_64
-    return _MIDDLE[number & _PAIR] + varint(number >> _PAIR_BITS)
-
-
-def int_field(field: int, number: int) -> bytes:
-    """Encodes an integer, enum or bool field, omitting zero as proto3 does."""
-    return varint(field << 3) + varint(number) if number else b""
-
-
-def bytes_field(field: int, body: bytes) -> bytes:
-    """Encodes a bytes, string or message field, even if it is empty, to mark a message as
-    present."""
-    return varint(field << 3 | 2) + varint(len(body)) + body
 
 
 def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease: int) -> bytes:
@@ -79,16 +54,12 @@ def key_span(kv: bytes) -> tuple[int, int]:
     """Returns the start and end offsets of the key, the first field of a pair or tombstone."""
     if not kv:  # a placeholder (see `tables`)
         return 0, 0
+    # Inline, because scans call this for every key, and with `read_varint` it takes 70% longer.
     size, at, shift = kv[1] & 0x7F, 2, 7
     while kv[at - 1] > 0x7F:
         size |= (kv[at] & 0x7F) << shift
         at, shift = at + 1, shift + 7
     return at, at + size
-
-
-def varint_bytes(number: int) -> int:
-    """Returns the varint length of a positive number."""
-    return (number.bit_length() + 6) // 7
 
 
 def is_first_version(kv: bytes, mod_bytes: int) -> bool:

@@ -11,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.store.watch.history import DELETE
 from kvstore.store.watch.limits import LAZY_BYTES
-
-_U64: Final = (1 << 64) - 1
 
 # Tags of WatchResponse: field number << 3 | wire type.
 _WATCH_ID: Final = b"\x10"
@@ -75,32 +74,19 @@ class EncodedResponse(NamedTuple):
         return cls(messages, events, sum(map(len, messages)))
 
 
-def _varint(value: int) -> bytes:
-    """Encodes a protobuf varint. Negative numbers take ten bytes, as 64-bit two's complement."""
-    value &= _U64
-    if value < 0x80:
-        return bytes((value,))
-    out = bytearray()
-    while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
-
-
 def watch_id_field(watch_id: int) -> bytes:
     """Encodes the watch_id field, which is omitted for the default value 0."""
-    return _WATCH_ID + _varint(watch_id) if watch_id else b""
+    return _WATCH_ID + varint(watch_id) if watch_id else b""
 
 
 def event_field(kind: int, kv: bytes, prev_kv: bytes | None) -> bytes:
     """Encodes one element of `events` from encoded KeyValues."""
     parts = [_TYPE_DELETE] if kind == DELETE else []
-    parts += [_KV, _varint(len(kv)), kv]
+    parts += [_KV, varint(len(kv)), kv]
     if prev_kv is not None:
-        parts += [_PREV_KV, _varint(len(prev_kv)), prev_kv]
+        parts += [_PREV_KV, varint(len(prev_kv)), prev_kv]
     event = b"".join(parts)
-    return b"".join((_EVENT, _varint(len(event)), event))
+    return b"".join((_EVENT, varint(len(event)), event))
 
 
 def created(header: bytes, watch_id: int) -> bytes:
@@ -118,7 +104,7 @@ def rejected(header: bytes, reason: str) -> bytes:
             _CREATED,
             _CANCELED,
             _CANCEL_REASON,
-            _varint(len(text)),
+            varint(len(text)),
             text,
         )
     )
@@ -127,7 +113,7 @@ def rejected(header: bytes, reason: str) -> bytes:
 def canceled(header: bytes, watch_id: int, reason: str = "") -> bytes:
     """Encodes the response to a cancel request, or a cancellation by the server."""
     text = reason.encode()
-    reason_field = b"".join((_CANCEL_REASON, _varint(len(text)), text)) if text else b""
+    reason_field = b"".join((_CANCEL_REASON, varint(len(text)), text)) if text else b""
     return header + watch_id_field(watch_id) + _CANCELED + reason_field
 
 
@@ -140,7 +126,7 @@ def compacted(header: bytes, watch_id: int, compact_revision: int) -> bytes:
             watch_id_field(watch_id),
             _CANCELED,
             _COMPACT_REVISION,
-            _varint(compact_revision),
+            varint(compact_revision),
         )
     )
 

@@ -18,6 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import BoolValue, UInt32Value
 
+from kvstore.base.protobuf_wire import bytes_field
 from kvstore.extensions.mesh.envoy.node_metadata import Address
 from kvstore.extensions.mesh.envoy.resources import Resource, ResourceType, resource
 
@@ -36,9 +37,6 @@ __all__ = (
 
 ADS: Final = ConfigSource(ads=AggregatedConfigSource(), resource_api_version=ApiVersion.V3)
 """The config source for resources delivered on the same ADS stream."""
-_LENGTH_DELIMITED: Final = 2
-"""The protobuf wire type of strings and messages. With a field number up to 15, the tag is one
-byte."""
 
 
 def packed(message: Message) -> Any:
@@ -82,10 +80,4 @@ def socket_address(address: Address) -> WireAddress:
 
 def embedded(field_number: int, body: bytes) -> bytes:
     """Wraps a serialized message as a field of its parent, which avoids serializing it again."""
-    length = len(body)
-    head = bytearray(((field_number << 3) | _LENGTH_DELIMITED,))
-    while length > 0x7F:
-        head.append(length & 0x7F | 0x80)
-        length >>= 7
-    head.append(length)
-    return bytes(head) + body
+    return bytes_field(field_number, body)

@@ -9,6 +9,7 @@ import json
 from functools import lru_cache
 from typing import Final
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.extensions.mesh.ext_authz.limits import AHEAD_MAX
 from kvstore.extensions.mesh.quotas.records import UNITS, Plan
 from kvstore.pb import authorization_pb2 as pb
@@ -73,11 +74,7 @@ def remaining_headers(remaining: int, reset_s: int) -> bytes:
 
 def allowed(body: bytes) -> bytes:
     """Wraps an encoded `OkHttpResponse` in a CheckResponse."""
-    size = len(body)
-    if size < 0x80:
-        return b"\x1a%c%b" % (size, body)
-    assert size < 0x4000, "names are short"
-    return b"\x1a%c%c%b" % (size & 0x7F | 0x80, size >> 7, body)
+    return b"\x1a" + varint(len(body)) + body
 
 
 def _dynamic_metadata(**notes: pb.Notes.Value) -> bytes:

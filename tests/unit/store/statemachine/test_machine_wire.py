@@ -5,18 +5,15 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.base.protobuf_wire import bytes_field, int_field, varint, varint_bytes
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeResponse, TxnResponse
 from kvstore.store.statemachine.wire import (
-    bytes_field,
-    int_field,
     is_first_version,
     key_span,
     pair,
     tombstone,
     tombstone_event,
-    varint,
-    varint_bytes,
 )
 
 int64 = st.integers(-(2**63), 2**63 - 1) | st.integers(0, 20_000)
