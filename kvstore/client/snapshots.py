@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-from contextlib import nullcontext, suppress
-from functools import partial
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeAlias
 
+from kvstore.base.atomic_files import create_new, replacing, sync_file
 from kvstore.client.call import Method
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.values import SnapshotInfo
@@ -79,17 +80,17 @@ class SnapshotTarget:
     """
 
     def __init__(self, target: Target) -> None:
-        self._part: Path | None = None
-        self._path: Path | None = None
+        self._closing = ExitStack()
+        self._is_temporary = False
         if isinstance(target, (str, Path)):
-            self._path = Path(target)
-            if self._path.is_dir():
+            path = Path(target)
+            if path.is_dir():
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(target))
-            if self._path.exists() and not self._path.is_file():
-                target = self._path.open("wb")
-            else:
-                self._path = Path(os.path.realpath(self._path))
-                self._part, target = _create_temp_file(self._path)
+            self._is_temporary = path.is_file() or not path.exists()
+            opened = (
+                _replace(Path(os.path.realpath(path))) if self._is_temporary else path.open("wb")
+            )
+            target = self._closing.enter_context(opened)
         self._file = target
 
     def write(self, blob: bytes) -> None:
@@ -97,9 +98,8 @@ class SnapshotTarget:
 
     def finish(self) -> None:
         """Syncs the data early, so that the caller can run this slow step off the event loop."""
-        if self._part is not None:
-            self._file.flush()
-            os.fsync(self._file.fileno())
+        if self._is_temporary:
+            sync_file(self._file)
 
     def __enter__(self) -> Self:
         return self
@@ -110,26 +110,15 @@ class SnapshotTarget:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._path is None:
-            return
-        if self._part is None:
-            self._file.close()
-            return
-        # Keep the temporary file open, and therefore locked, so that no other process removes it.
-        with self._file:
-            try:
-                # Windows has no such locks, and can neither rename nor remove an open file.
-                with nullcontext() if fcntl else self._file:
-                    if kind is None:
-                        self.finish()
-                if kind is None:
-                    self._part.replace(self._path)
-                    _sync_directory(self._path.parent)
-                    return
-            except BaseException:
-                self._part.unlink(missing_ok=True)
-                raise
-            self._part.unlink(missing_ok=True)
+        self._closing.__exit__(kind, error, trace)
+
+
+@contextmanager
+def _replace(path: Path) -> Iterator[BinaryIO]:
+    with replacing(path, _create_temp_file(path)) as file:
+        yield file
+        sync_file(file)
+    _sync_directory(path.parent)
 
 
 def _sync_directory(path: Path) -> None:
@@ -145,7 +134,7 @@ def _sync_directory(path: Path) -> None:
             raise
 
 
-def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
+def _create_temp_file(target: Path) -> BinaryIO:
     """Creates an exclusive temporary file, removing any that a killed process left at its path.
 
     A writer holds a lock on its file, and a file is removed only by the holder of its lock.
@@ -157,10 +146,10 @@ def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
                 path.unlink()
         with suppress(FileExistsError):
             # Restrict access, because a backup contains all values and password hashes.
-            temp_file = open(path, "xb", opener=partial(os.open, mode=0o600))  # noqa: SIM115
+            temp_file = create_new(path, 0o600)
             _try_lock(temp_file, wait=True)
             if _is_at(temp_file, path):
-                return path, temp_file
+                return temp_file
             temp_file.close()  # another process removed it as abandoned before it was locked
     raise AssertionError("unreachable")
 

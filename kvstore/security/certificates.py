@@ -7,13 +7,11 @@ created in memory; `folder` stores them in files.
 from __future__ import annotations
 
 import ipaddress
-import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum
-from pathlib import Path
 from typing import TypeAlias, TypeVar
 
 from cryptography import x509
@@ -224,29 +222,6 @@ def general_name(host: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
-
-
-def write_atomic(path: Path, data: bytes, mode: int) -> None:
-    """Writes a file atomically. Its permissions are never wider than `mode`."""
-    write_atomic_many(((path, data, mode),))
-
-
-def write_atomic_many(files: Iterable[tuple[Path, bytes, int]]) -> None:
-    """Writes several (path, content, mode) files, each atomically.
-
-    All files are synced before the first is renamed, so they change in quick succession.
-    """
-    pending = []
-    for path, data, mode in files:
-        temp_path = path.with_name(path.name + ".new")
-        temp_path.unlink(missing_ok=True)
-        with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        pending.append((temp_path, path))
-    for temp_path, path in pending:
-        temp_path.replace(path)
 
 
 def _builder(

@@ -21,8 +21,9 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
+from kvstore.base.atomic_files import write_atomic
 from kvstore.security import pem_files
-from kvstore.security.certificates import make_self_signed, pem, private_pem, write_atomic
+from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.contexts import client_context, server_context
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
 from kvstore.security.pem_files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair

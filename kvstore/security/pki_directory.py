@@ -22,6 +22,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from kvstore.base.atomic_files import write_atomic
 from kvstore.security.certificates import (
     COMMON_NAME_MAX,
     KeyPair,
@@ -32,7 +33,6 @@ from kvstore.security.certificates import (
     make_certificate,
     private_pem,
     revoke,
-    write_atomic,
 )
 from kvstore.security.limits import EXPIRY_WARNING_DAYS
 from kvstore.security.pem_files import BadFileError

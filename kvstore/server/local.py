@@ -115,7 +115,7 @@ def make_secrets_keys(directory: Path) -> None:
     path = _secrets_keys(directory)
     if path.exists():
         return
-    from kvstore.security.certificates import write_atomic
+    from kvstore.base.atomic_files import write_atomic
 
     write_atomic(path, base64.b64encode(os.urandom(_KEY_BYTES)) + b"\n", 0o600)
 

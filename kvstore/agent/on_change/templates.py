@@ -23,6 +23,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.instance_data import InstanceData
 from kvstore.agent.on_change.settings import ServiceArgument
+from kvstore.base.atomic_files import create_new, replacing, sync_file
 
 _NEW_FILE: Final = 0o644
 _CANNOT_REPLACE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
@@ -128,18 +129,11 @@ def _replace(path: Path, content: bytes, before: os.stat_result | None) -> None:
     """
     # Use a random name, because another process may be writing the same file.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    try:
-        with open(os.open(temporary, flags, _NEW_FILE if before is None else 0o600), "wb") as file:
-            if before is not None:
-                _copy_ownership(file.fileno(), before)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
+    with replacing(path, create_new(temporary, _NEW_FILE if before is None else 0o600)) as file:
+        if before is not None:
+            _copy_ownership(file.fileno(), before)
+        file.write(content)
+        sync_file(file)
 
 
 def _copy_ownership(temporary: int, before: os.stat_result) -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.base.atomic_files import create_new, replacing, sync_file
 from kvstore.extensions.backups.errors import BackupError, MissingObjectError, UnreadableObjectError
 from kvstore.extensions.backups.objects import read_chunks
 
@@ -31,26 +32,18 @@ class DirectoryStore:
         part = self._path / (name + _PART)
         with self._errors(f"write {name} to"):
             _create(self._path, 0o700)
-            try:
-                # A backup contains all values and password hashes.
-                descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-                with os.fdopen(descriptor, "wb") as file:
-                    synced = 0
-                    for chunk in chunks:
-                        file.write(chunk)
-                        if file.tell() - synced >= _SYNC_BYTES:
-                            os.fsync(descriptor)
-                            synced = file.tell()
-                    file.flush()
-                    os.fsync(descriptor)
-                    # Make verification read the disk instead of the page cache.
-                    if hasattr(os, "posix_fadvise"):
-                        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-                part.replace(self._path / name)
-            except BaseException:
-                with suppress(OSError):
-                    part.unlink()
-                raise
+            # A backup contains all values and password hashes.
+            with replacing(self._path / name, create_new(part, 0o600)) as file:
+                synced = 0
+                for chunk in chunks:
+                    file.write(chunk)
+                    if file.tell() - synced >= _SYNC_BYTES:
+                        sync_file(file)
+                        synced = file.tell()
+                sync_file(file)
+                # Make verification read the disk instead of the page cache.
+                if hasattr(os, "posix_fadvise"):
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             _sync(self._path)
 
     def get(self, name: str) -> Generator[bytes, None, None]:

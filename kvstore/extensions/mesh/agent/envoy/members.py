@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.atomic_files import write_atomic
 from kvstore.client import operations
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.endpoints import Endpoint
@@ -124,10 +125,7 @@ class Members:
 
     def _write(self, name: str, **secret: Any) -> None:
         response = {"resources": [{"@type": _SECRET, "name": name, **secret}]}
-        path = self._path(name)
-        temporary = path.with_suffix(".new")
-        temporary.write_text(json.dumps(response))
-        temporary.replace(path)
+        write_atomic(self._path(name), json.dumps(response).encode(), 0o666, sync=False)
 
     def _path(self, name: str) -> Path:
         return self._directory / f"{name}.json"

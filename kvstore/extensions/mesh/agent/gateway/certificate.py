@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from pathlib import Path
 from typing import Final
 
 from kvstore.agent.config import ConfigError
+from kvstore.base.atomic_files import write_atomic
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.limits import CERTIFICATE_POLL_S
 
@@ -95,7 +95,5 @@ class Certificate:
             _LOG.info("reloaded certificate %s", self.pair.name("cert"))
 
     def _write(self) -> None:
-        temporary = self.file.with_suffix(".new")
-        temporary.touch(0o600)
-        temporary.write_bytes(b"\n".join((self.pair.cert or b"", self.pair.key or b"")))
-        os.replace(temporary, self.file)
+        pair = b"\n".join((self.pair.cert or b"", self.pair.key or b""))
+        write_atomic(self.file, pair, 0o600, sync=False)

@@ -1,0 +1,60 @@
+"""Replaces files atomically, so that readers see either the old content or all of the new."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+
+def create_new(path: Path, mode: int) -> BinaryIO:
+    """Creates a file whose permissions are never wider than `mode`. It must not exist yet."""
+    return open(path, "xb", opener=partial(os.open, mode=mode))
+
+
+def sync_file(file: BinaryIO) -> None:
+    """Waits until the file's content is on disk."""
+    file.flush()
+    os.fsync(file.fileno())
+
+
+@contextmanager
+def replacing(path: Path, temporary: BinaryIO) -> Iterator[BinaryIO]:
+    """Renames a file from `create_new` to `path` after the block, or removes it if the block fails.
+
+    The file is closed last, so that a lock on it is held throughout. The exception is Windows,
+    which can neither rename nor remove an open file.
+    """
+    with temporary:
+        try:
+            with temporary if os.name == "nt" else nullcontext():
+                yield temporary
+                temporary.flush()
+            os.replace(temporary.name, path)
+        except BaseException:
+            with suppress(OSError):
+                os.unlink(temporary.name)
+            raise
+
+
+def write_atomic(path: Path, data: bytes, mode: int, *, sync: bool = True) -> None:
+    """Writes a file that has one writer. Without `sync`, a power failure may leave it empty."""
+    write_atomic_many(((path, data, mode),), sync=sync)
+
+
+def write_atomic_many(files: Iterable[tuple[Path, bytes, int]], *, sync: bool = True) -> None:
+    """Writes several (path, content, mode) files, and replaces them in this order.
+
+    All files are synced before the first is renamed, so they change in quick succession.
+    """
+    with ExitStack() as stack:
+        for path, data, mode in reversed(list(files)):
+            temporary = path.with_name(path.name + ".new")
+            temporary.unlink(missing_ok=True)
+            file = stack.enter_context(replacing(path, create_new(temporary, mode)))
+            file.write(data)
+            if sync:
+                sync_file(file)
