@@ -11,6 +11,7 @@ from typing import Any
 _TRUE = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 
+_UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _UNIT_SECONDS: Mapping[str, float] = {
     "ns": 1e-9,
     "us": 1e-6,
@@ -131,8 +132,17 @@ def parse_list(text: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
-def format_duration(seconds: float) -> str:
-    """Formats a duration compactly: `100ms`, `5s`, `10m`, `2h`."""
+def format_duration(seconds: float, *units: str) -> str:
+    """Formats a duration in the largest unit that loses nothing: `100ms`, `90s`, `2h`.
+
+    With `units`, largest first, it counts each of them instead and drops the rest: `1m30s`.
+    """
+    if units:
+        text, rest_ms = "", round(seconds * 1000)
+        for unit in units:
+            count, rest_ms = divmod(rest_ms, _UNIT_MS[unit])
+            text += f"{count}{unit}" if count else ""
+        return text or "0s"
     if seconds and seconds % 3600 == 0:
         return f"{seconds / 3600:.0f}h"
     if seconds and seconds % 60 == 0:

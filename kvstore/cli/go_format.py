@@ -46,7 +46,10 @@ def escaped_hex(data: bytes) -> bytes:
 
 
 def duration(seconds: float) -> str:
-    """Formats a duration like Go's time.Duration: 1.5ms, 2m3s."""
+    """Formats a duration like Go's time.Duration: 1.5ms, 2m3s.
+
+    Unlike `format_duration`, this must match etcdctl, which prints 1h0m0s and nanoseconds.
+    """
     nanoseconds = round(seconds * 1e9)
     if nanoseconds == 0:
         return "0s"

@@ -8,7 +8,7 @@ from kvstore.base import go_values
 from kvstore.base.go_values import BadValueError
 from kvstore.cli.exits import bad_args
 
-_MINUTE_S, _HOUR_S, _DAY_S = 60, 3_600, 86_400
+_HOUR_S, _DAY_S = 3_600, 86_400
 
 
 def age(then_ms: int, now_ms: int) -> str:
@@ -16,18 +16,8 @@ def age(then_ms: int, now_ms: int) -> str:
     if not then_ms:
         return ""
     seconds = max(0, (now_ms - then_ms) // 1000)
-    if seconds < _MINUTE_S:
-        return f"{seconds}s"
-    if seconds < _HOUR_S:
-        return _two(seconds, _MINUTE_S, "m", 1, "s")
-    if seconds < _DAY_S:
-        return _two(seconds, _HOUR_S, "h", _MINUTE_S, "m")
-    return _two(seconds, _DAY_S, "d", _HOUR_S, "h")
-
-
-def _two(seconds: int, large_s: int, large: str, small_s: int, small: str) -> str:
-    rest = seconds % large_s // small_s
-    return f"{seconds // large_s}{large}" + (f"{rest}{small}" if rest else "")
+    units = ("d", "h") if seconds >= _DAY_S else ("h", "m") if seconds >= _HOUR_S else ("m", "s")
+    return go_values.format_duration(seconds, *units)
 
 
 def format_time(unix_ms: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from kvstore.base.go_values import format_duration
 from kvstore.extensions.mesh.access import AuthorizationRule, Condition, Operation, Source
 from kvstore.extensions.mesh.common_types import ONE_MILLION, Labels, Match, StringMatch
 from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
@@ -30,7 +31,6 @@ from kvstore.extensions.mesh.traffic import (
     TrafficPolicy,
 )
 
-_UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
 _MATCH_FORMATS: Final = {
     Match.EXACT: "is {}",
     Match.PREFIX: "starts with {}",
@@ -44,11 +44,7 @@ _MATCH_FORMATS: Final = {
 
 def format_duration_ms(ms: int) -> str:
     """Formats a duration as in a manifest: `1m30s`."""
-    text = ""
-    for unit_ms, name in _UNITS:
-        count, ms = divmod(ms, unit_ms)
-        text += f"{count}{name}" if count else ""
-    return text or "0s"
+    return format_duration(ms / 1000, "h", "m", "s", "ms")
 
 
 def format_percent(share: float) -> str:
