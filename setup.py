@@ -26,7 +26,7 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/base": "protobuf_wire",
+    "kvstore/base": "bounded_cache protobuf_wire",
     "kvstore/store/storage": (
         "lmdb_txn checksummed fault_points wal wal_format wal_index wal_writer"
     ),

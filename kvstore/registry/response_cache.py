@@ -79,7 +79,10 @@ class _Entry:
 
 
 class ResponseCache:
-    """Holds the size limit, the eviction order and the dependencies of all sections."""
+    """Holds the size limit, the eviction order and the dependencies of all sections.
+
+    Unlike a `BoundedCache`, it spreads evictions over event loop iterations.
+    """
 
     def __init__(self, max_bytes: int = CACHE_BYTES_MAX) -> None:
         self.max_bytes = max_bytes

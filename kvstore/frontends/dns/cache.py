@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterator
 from dataclasses import dataclass
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.dns.dependencies import Dependency, named_nodes
 from kvstore.frontends.dns.limits import CACHE_BYTES_MAX, CACHE_NAMES_MAX
 from kvstore.frontends.dns.wire import EncodedAnswer
@@ -28,40 +27,11 @@ class CacheEntry:
     revision: Revision
 
 
-class ResponseCache:
+class ResponseCache(BoundedCache[bytes, CacheEntry]):
     """Responses keyed by question section. The caller checks whether an entry is still valid."""
 
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
-        self._names_max = names_max
-        self._bytes_max = bytes_max
-        # A plain dict takes linear time to find its oldest entry after many evictions.
-        self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
-        self.bytes = 0
-        self.get = self._entries.get
-        """Returns the entry for a key, or None."""
-
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    def put(self, key: bytes, entry: CacheEntry) -> None:
-        """Adds or replaces an entry, and evicts the oldest entries beyond the limits."""
-        self.drop(key)
-        self._entries[key] = entry
-        self.bytes += _size(entry)
-        while len(self._entries) > self._names_max or self.bytes > self._bytes_max:
-            self.bytes -= _size(self._entries.popitem(last=False)[1])
-
-    def drop(self, key: bytes) -> None:
-        """Removes an entry if it exists."""
-        entry = self._entries.pop(key, None)
-        if entry is not None:
-            self.bytes -= _size(entry)
-
-    def drain(self) -> Iterator[None]:
-        """Frees the entries incrementally. Use only on a cache that is no longer read."""
-        while self._entries:
-            self._entries.popitem()
-            yield
+        super().__init__(names_max, bytes_max, _size)
 
 
 def _size(entry: CacheEntry) -> int:

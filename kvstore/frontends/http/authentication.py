@@ -11,7 +11,6 @@ import asyncio
 import base64
 import binascii
 import secrets
-from collections import OrderedDict
 from collections.abc import Mapping
 from functools import partial
 from hashlib import blake2b
@@ -19,6 +18,7 @@ from typing import Final
 
 from aiohttp import web
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import AUTH_FAILED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, EtcdError, detach
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.http2.client_socket import peer_name
@@ -129,7 +129,7 @@ class LoginCache:
         self._authenticator = authenticator
         self._calls = calls
         self._secret = secrets.token_bytes(32)
-        self._cache: OrderedDict[bytes, _CachedLogin] = OrderedDict()
+        self._cache: BoundedCache[bytes, _CachedLogin] = BoundedCache(_CACHE_SIZE)
 
     async def authenticate(self, request: web.Request) -> UserPermissions | None:
         """Authenticates the request, sets the current task's principal and returns its permissions.
@@ -163,10 +163,8 @@ class LoginCache:
     async def _authenticate_basic(self, request: web.Request, credentials: str) -> str:
         name, password = _name_and_password(credentials)
         key = blake2b(f"{name}\0{password}".encode(), key=self._secret).digest()
-        login = self._cache.setdefault(key, _CachedLogin())
-        self._cache.move_to_end(key)
-        if len(self._cache) > _CACHE_SIZE:
-            self._cache.popitem(last=False)
+        login = self._cache.get(key) or _CachedLogin()
+        self._cache.put(key, login)
         try:
             if not await self._try_token(request, login.token):
                 # Concurrent requests with the same credentials share one login.
@@ -175,7 +173,7 @@ class LoginCache:
                         login.token = await self._new_token(request, name, password)
         finally:
             if not login.token:
-                self._cache.pop(key, None)
+                self._cache.drop(key)
         return login.token
 
     async def _new_token(self, request: web.Request, name: str, password: str) -> str:

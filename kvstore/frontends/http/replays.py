@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from functools import lru_cache
@@ -13,6 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from aiohttp import web
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http import fast_path_limits as limits
 from kvstore.frontends.http.time_slicing import TimeSlice
 
@@ -102,42 +102,38 @@ class ReplayCache:
     """One server's recorded responses, bounded in total size."""
 
     def __init__(self) -> None:
-        self._replays: OrderedDict[ReplayKey, Replay] = OrderedDict()
+        self._replays: BoundedCache[ReplayKey, Replay] = BoundedCache(
+            size_max=limits.REPLAYS_BYTES_MAX, size_of=lambda replay: replay.size
+        )
         self._sweeper: asyncio.Handle | None = None
-        self.size = 0
+
+    @property
+    def size(self) -> int:
         """The total size in bytes."""
+        return self._replays.size
 
     def find(self, key: ReplayKey) -> Replay | None:
         """Returns the response for a request if the client is authorized and it is up to date."""
         replay = self._replays.get(key)
         if replay is None or (replay.is_current() and replay.is_authorized()):
             return replay
-        self._remove(key)
+        self._replays.drop(key)
         return None
 
     def put(self, key: ReplayKey, replay: Replay) -> None:
         """Stores a response, evicting the oldest ones if necessary."""
-        self._remove(key)
+        self._replays.drop(key)
         if replay.size > limits.REPLAY_BYTES_MAX:
             return
-        self._replays[key] = replay
-        self.size += replay.size
-        while self.size > limits.REPLAYS_BYTES_MAX:
-            self._remove(next(iter(self._replays)))
+        self._replays.put(key, replay)
         self._schedule_sweep()
 
     def clear(self) -> None:
         """Drops all responses."""
         self._replays.clear()
-        self.size = 0
         if self._sweeper is not None:
             self._sweeper.cancel()
             self._sweeper = None
-
-    def _remove(self, key: ReplayKey) -> None:
-        replay = self._replays.pop(key, None)
-        if replay is not None:
-            self.size -= replay.size
 
     def _schedule_sweep(self) -> None:
         if self._sweeper is None and self._replays:
@@ -145,13 +141,13 @@ class ReplayCache:
 
     def _sweep(self, keys: list[ReplayKey] | None = None) -> None:
         """Drops unused responses, one time slice at a time. `keys` are those left to check."""
-        keys = list(self._replays) if keys is None else keys
+        keys = self._replays.list_keys() if keys is None else keys
         time_slice = TimeSlice()
         while keys and not time_slice.expired:
             replay = self._replays.get(key := keys.pop())
             if replay is not None and replay.used:
                 replay.used = False
             else:
-                self._remove(key)
+                self._replays.drop(key)
         self._sweeper = asyncio.get_running_loop().call_soon(self._sweep, keys) if keys else None
         self._schedule_sweep()

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.limits import FOLDER_CACHE_BYTES
@@ -48,14 +49,18 @@ class _Folder:
         return -len(name) - _NAME_BYTES
 
 
+def _cost(folder: _Folder) -> int:
+    return folder.cost
+
+
 class FolderCache:
     """The recently listed folders of the state at the latest committed revision."""
 
     def __init__(self, revision: int, max_bytes: int = FOLDER_CACHE_BYTES) -> None:
         self._revision = revision
-        self._max_bytes = max_bytes
-        self._cost = 0
-        self._folders: dict[bytes, _Folder] = {}
+        self._folders: BoundedCache[bytes, _Folder] = BoundedCache(
+            size_max=max_bytes, size_of=_cost
+        )
         """The folders by prefix, least recently used first."""
 
     def committed(self, changes: Iterable[Change] | None, revision: int) -> None:
@@ -63,8 +68,7 @@ class FolderCache:
         self._revision = revision
         if changes is None:
             self._folders.clear()
-            self._cost = 0
-        elif self._folders:
+        elif len(self._folders):
             for change in changes:
                 if change.created or change.kind != PUT:
                     split = change.key.rfind(b"/") + 1
@@ -78,13 +82,14 @@ class FolderCache:
         folder = self._folders.get(prefix)
         if folder is not None and folder.missed is None:
             if folder.since <= revision <= self._revision:
-                self._folders[prefix] = self._folders.pop(prefix)
+                self._folders.touch(prefix)
                 return list(folder.names)
             folder = None
         elif revision != self._revision:
             folder = None
         elif folder is None:
-            folder = self._folders[prefix] = _Folder(revision)
+            folder = _Folder(revision)
+            self._folders.put(prefix, folder)
             self._charge(folder, len(prefix) + _FOLDER_BYTES)
 
         # Of several concurrent scans, the first to finish fills the folder.
@@ -106,6 +111,4 @@ class FolderCache:
 
     def _charge(self, folder: _Folder, size: int) -> None:
         folder.cost += size
-        self._cost += size
-        while self._cost > self._max_bytes:
-            self._cost -= self._folders.pop(next(iter(self._folders))).cost
+        self._folders.grow(size)

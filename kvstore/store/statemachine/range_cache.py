@@ -204,7 +204,10 @@ class RangeCache:
             self._drop(block)
 
     def _evict(self) -> None:
-        """Evicts the oldest block, or moves it to the back if it was read (second chance)."""
+        """Evicts the oldest block, or moves it to the back if it was read (second chance).
+
+        This is not a `BoundedCache`, because blocks are found by bisection, not by key.
+        """
         block = next(iter(self._blocks.values()))
         if block.used:
             block.used = False

@@ -7,10 +7,10 @@ does not.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from kvstore import errors
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.protobuf_wire import int_field, varint
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
@@ -88,7 +88,9 @@ class CountCache:
 
     def __init__(self, revision: int = 0) -> None:
         self.live = LiveCounts(revision)
-        self._counts: OrderedDict[tuple[bytes, bytes | None, int], int] = OrderedDict()
+        self._counts: BoundedCache[tuple[bytes, bytes | None, int], int] = BoundedCache(
+            COUNT_CACHE_ENTRIES
+        )
 
     def get(self, start: bytes, stop: bytes | None, revision: int) -> int | None:
         """Returns the cached count of [start, stop) of `keys` at `revision`, or None."""
@@ -96,9 +98,7 @@ class CountCache:
 
     def put(self, start: bytes, stop: bytes | None, revision: int, count: int) -> None:
         """Caches a count, evicting the oldest if the cache is full."""
-        self._counts[start, stop, revision] = count
-        if len(self._counts) > COUNT_CACHE_ENTRIES:
-            self._counts.popitem(last=False)
+        self._counts.put((start, stop, revision), count)
 
 
 class RangeReader(NamedTuple):

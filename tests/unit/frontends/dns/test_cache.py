@@ -134,4 +134,4 @@ def test_answer_stays_cached_while_other_nodes_change() -> None:
 def test_cache_size_includes_the_nodes_of_an_empty_answer() -> None:
     harness = desk(*(service("web", n, f"n{n}", Address="", At="10.9.9.9") for n in range(300)))
     assert not harness.query("web.service.consul", "AAAA").answer
-    assert harness.responder._negative_cache.bytes > 300 * 16
+    assert harness.responder._negative_cache.size > 300 * 16

@@ -44,11 +44,11 @@ def test_the_cache_is_bounded_by_number_and_bytes() -> None:
     small = ResponseCache(names_max=1000, bytes_max=20_000)
     for number in range(100):
         small.put(b"%d" % number, kept(50))
-        assert small.bytes <= 20_000
+        assert small.size <= 20_000
     assert 2 < len(small) < 20
     for number in range(100):
         small.drop(b"%d" % number)
-    assert (len(small), small.bytes) == (0, 0)
+    assert (len(small), small.size) == (0, 0)
 
 
 def test_nonexistent_names_do_not_evict_answers() -> None:
