@@ -33,7 +33,7 @@ def replacing(path: Path, temporary: BinaryIO) -> Iterator[BinaryIO]:
             with temporary if os.name == "nt" else nullcontext():
                 yield temporary
                 temporary.flush()
-            os.replace(temporary.name, path)
+            Path(temporary.name).replace(path)
         except BaseException:
             with suppress(OSError):
                 os.unlink(temporary.name)

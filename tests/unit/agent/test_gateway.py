@@ -22,6 +22,7 @@ from kvstore.agent.config import (
     ServiceConfig,
 )
 from kvstore.agent.exits import StartError
+from kvstore.base import atomic_files
 from kvstore.client.endpoints import Rotation, parse_endpoints
 from kvstore.client.errors import PermissionDeniedError
 from kvstore.client.logins import Login
@@ -167,7 +168,7 @@ def test_a_full_disk_only_delays_a_new_certificate(
     certificate = Certificate(str(pair), str(pair), tmp_path)
     pair.write_bytes(two.cert.read_bytes() + two.key.read_bytes())
     with monkeypatch.context() as full:
-        full.setattr(Path, "write_bytes", Mock(side_effect=OSError("no space left")))
+        full.setattr(atomic_files, "create_new", Mock(side_effect=OSError("no space left")))
         certificate.reload()
     assert "yet: no space left" in caplog.text
     certificate.reload()

@@ -38,8 +38,8 @@ def test_only_windows_closes_the_file_before_renaming_it(
 ) -> None:
     file = create_new(tmp_path / "part", 0o600)
     seen = []
-    fake = SimpleNamespace(name=system, replace=lambda *_: seen.append(file.closed))
-    monkeypatch.setattr(atomic_files, "os", fake)
+    monkeypatch.setattr(atomic_files, "os", SimpleNamespace(name=system))
+    monkeypatch.setattr(Path, "replace", lambda *_: seen.append(file.closed))
     with replacing(tmp_path / "whole", file):
         file.write(b"data")
     assert seen == [closed]
