@@ -67,8 +67,8 @@ def use_cluster(endpoints: str) -> None:
 
     with Client(endpoints, timeout=60) as client, tempfile.TemporaryDirectory() as directory:
         with client.watch("greeting") as watch, client.lease(60) as lease:
-            client.put("greeting", "hello", lease=lease)
-            assert next(iter(watch)).kv.value == b"hello"
+            client.put("greeting", "hello", lease=lease.id)
+            assert next(iter(watch)).events[0].kv.value == b"hello"
             assert asyncio.run(read()) == b"hello"
         assert client.get("greeting") is None
         with client.lock("job") as lock:

@@ -111,7 +111,7 @@ def built(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str,
     return {
         "wheel": f"{output}/kvstore_client-{kvstore.__version__}-py3-none-any.whl",
         "sdist": f"{output}/kvstore_client-{kvstore.__version__}.tar.gz",
-        "git": f"kvstore-client @ git+{checkout.as_uri()}#subdirectory=packaging/client",
+        "git": f"git+{checkout.as_uri()}#subdirectory=packaging/client",
     }
 
 

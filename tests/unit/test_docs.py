@@ -77,6 +77,7 @@ FOREIGN_CLASSES = {
     *("QuotaExceeded", "ReconfigDisabled"),
 }
 FOREIGN_FLAGS = {
+    *("--force-reinstall", "--no-deps"),  # pip
     *("--reset-then-reuse-values", "--reuse-values"),  # Helm
     "--workload",
     *("--cascade", "--create-namespace", "--from-env-file"),
