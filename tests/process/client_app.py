@@ -14,6 +14,7 @@ import socket
 import sys
 import tempfile
 import time
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -34,6 +35,7 @@ def imitate_windows() -> None:
     # Other packages choose their code by `sys.platform`, so they must be imported before.
     for name in ("grpc.aio", "random", "uuid", *filter(find_spec, LIBRARIES)):
         import_module(name)
+    socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)  # Windows emulates it
     sys.modules.update(dict.fromkeys(POSIX_MODULES.split()))
     for module, names in POSIX_ATTRIBUTES.items():
         for name in names.split():
