@@ -62,7 +62,7 @@ class OwnedKeys:
             Row.of(names.NAMESPACES_PREFIX, AS_IS),
             Row.of(names.SETTINGS_PREFIX, AS_IS),
             Row.of(_SECRETS, Rule(_check_secret), _SECRETS),
-            Row.of(names.GUARDS_PREFIX, LOCAL),
+            Row.of(names.SELF_PRESERVATION_PREFIX, LOCAL),
             Row.of(names.CHECKERS_PREFIX, LOCAL),
             Row.of(names.TLS_CHECKERS_PREFIX, LOCAL),
             Row.of(names.EXTENDED_CHECKERS_PREFIX, LOCAL),

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeAlias
 
+from kvstore.base.atomic_files import create_new, replacing, sync_file
 from kvstore.client.call import Method
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.values import SnapshotInfo
 from kvstore.pb import rpc_pb2 as pb
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
 
 __all__ = ("SNAPSHOT", "SnapshotCheck", "SnapshotTarget", "Target")
 
@@ -74,17 +80,17 @@ class SnapshotTarget:
     """
 
     def __init__(self, target: Target) -> None:
-        self._part: Path | None = None
-        self._path: Path | None = None
+        self._closing = ExitStack()
+        self._is_temporary = False
         if isinstance(target, (str, Path)):
-            self._path = Path(target)
-            if self._path.is_dir():
+            path = Path(target)
+            if path.is_dir():
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(target))
-            if self._path.exists() and not self._path.is_file():
-                target = self._path.open("wb")
-            else:
-                self._path = Path(os.path.realpath(self._path))
-                self._part, target = _create_temp_file(self._path)
+            self._is_temporary = path.is_file() or not path.exists()
+            opened = (
+                _replace(Path(os.path.realpath(path))) if self._is_temporary else path.open("wb")
+            )
+            target = self._closing.enter_context(opened)
         self._file = target
 
     def write(self, blob: bytes) -> None:
@@ -92,9 +98,8 @@ class SnapshotTarget:
 
     def finish(self) -> None:
         """Syncs the data early, so that the caller can run this slow step off the event loop."""
-        if self._part is not None:
-            self._file.flush()
-            os.fsync(self._file.fileno())
+        if self._is_temporary:
+            sync_file(self._file)
 
     def __enter__(self) -> Self:
         return self
@@ -105,29 +110,21 @@ class SnapshotTarget:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._path is None:
-            return
-        if self._part is None:
-            self._file.close()
-            return
-        # Keep the temporary file open, and therefore locked, so that no other process removes it.
-        with self._file:
-            try:
-                if kind is None:
-                    self.finish()
-                    self._part.replace(self._path)
-                    _sync_directory(self._path.parent)
-                    return
-            except BaseException:
-                self._part.unlink(missing_ok=True)
-                raise
-            self._part.unlink(missing_ok=True)
+        self._closing.__exit__(kind, error, trace)
+
+
+@contextmanager
+def _replace(path: Path) -> Iterator[BinaryIO]:
+    with replacing(path, _create_temp_file(path)) as file:
+        yield file
+        sync_file(file)
+    _sync_directory(path.parent)
 
 
 def _sync_directory(path: Path) -> None:
     """Makes a rename durable, unless the directory is write-only or cannot be synced at all."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
@@ -137,7 +134,7 @@ def _sync_directory(path: Path) -> None:
             raise
 
 
-def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
+def _create_temp_file(target: Path) -> BinaryIO:
     """Creates an exclusive temporary file, removing any that a killed process left at its path.
 
     A writer holds a lock on its file, and a file is removed only by the holder of its lock.
@@ -145,23 +142,24 @@ def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
     for number in count(1):
         path = Path(f"{target}.part" if number == 1 else f"{target}.{number}.part")
         with suppress(OSError), path.open("r+b") as leftover:
-            if _try_lock(leftover, fcntl.LOCK_EX | fcntl.LOCK_NB) and _is_at(leftover, path):
+            if _try_lock(leftover, wait=False) and _is_at(leftover, path):
                 path.unlink()
         with suppress(FileExistsError):
             # Restrict access, because a backup contains all values and password hashes.
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            temp_file = os.fdopen(os.open(path, flags, 0o600), "wb")
-            _try_lock(temp_file, fcntl.LOCK_EX)
+            temp_file = create_new(path, 0o600)
+            _try_lock(temp_file, wait=True)
             if _is_at(temp_file, path):
-                return path, temp_file
+                return temp_file
             temp_file.close()  # another process removed it as abandoned before it was locked
     raise AssertionError("unreachable")
 
 
-def _try_lock(file: BinaryIO, operation: int) -> bool:
+def _try_lock(file: BinaryIO, *, wait: bool) -> bool:
     """Returns whether the lock was acquired. Without lock support, stale files are not removed."""
+    if fcntl is None:
+        return False
     try:
-        fcntl.flock(file, operation)
+        fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
     except OSError:
         return False
     return True

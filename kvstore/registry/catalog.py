@@ -398,7 +398,7 @@ class _Content:
         self.tls_checkers: frozenset[int] = frozenset()
         self.extended_checkers: frozenset[int] = frozenset()
         self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
-        self.strays: dict[bytes, str] = {}
+        self.invalid_keys: dict[bytes, str] = {}
 
     def take(self, change: Change, removal_reason: Reason | None) -> Delta | None:
         """Applies a change and returns the resulting instance delta, if any."""

@@ -22,9 +22,10 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
+from kvstore.base.atomic_files import write_atomic
 from kvstore.base.tls_contexts import new_context
 from kvstore.security import pem_files
-from kvstore.security.certificates import make_self_signed, pem, private_pem, write_atomic
+from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
 from kvstore.security.pem_files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
 from kvstore.security.settings import SelfSignedSettings, TlsSettings

@@ -11,6 +11,8 @@ import random
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
+from kvstore.base.backoff import exponential_s
+
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 30.0
 """Maximum delay of the exponential backoff."""
@@ -21,7 +23,7 @@ K = TypeVar("K", bound=Hashable)
 
 def backoff_s(failures: int) -> float:
     """Returns the delay, with jitter, after a number of consecutive failures (at least 1)."""
-    delay_s = min(BACKOFF_MIN_S * 2.0 ** min(failures - 1, 16), BACKOFF_MAX_S)
+    delay_s = exponential_s(failures, BACKOFF_MIN_S, BACKOFF_MAX_S)
     return delay_s * random.uniform(0.75, 1.0)
 
 

@@ -118,7 +118,9 @@ class DiagnosticsService(GrpcService):
             response.prefixes.add(prefix=prefix, keys=keys, size_bytes=size_bytes)
 
     async def _key_sizes(self, position: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._node.reading(lambda view: view.key_sizes(position), linearizable=False)
+        return await self._node.read_async(
+            lambda view: view.key_sizes(position), linearizable=False
+        )
 
 
 # ---- component ----------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
+from kvstore.base.protobuf_wire import varint
 from kvstore.errors import LEADER_CHANGED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
@@ -59,7 +60,6 @@ from kvstore.store.statemachine.leases import with_final_ttl
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.statemachine.ranges import RangeResult
-from kvstore.store.statemachine.wire import varint
 from kvstore.store.watch.hub import WatchHub
 
 __all__ = ("CommandKind", "ElectionRetry", "LargeResponses", "Node")

@@ -15,6 +15,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.store.statemachine.folder_cache import FolderCache
 from kvstore.store.statemachine.limits import (
     RANGE_CACHE_BLOCKS,
@@ -25,7 +26,6 @@ from kvstore.store.statemachine.limits import (
 )
 from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, ordered_key
-from kvstore.store.statemachine.wire import varint
 
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16
@@ -204,7 +204,10 @@ class RangeCache:
             self._drop(block)
 
     def _evict(self) -> None:
-        """Evicts the oldest block, or moves it to the back if it was read (second chance)."""
+        """Evicts the oldest block, or moves it to the back if it was read (second chance).
+
+        This is not a `BoundedCache`, because blocks are found by bisection, not by key.
+        """
         block = next(iter(self._blocks.values()))
         if block.used:
             block.used = False

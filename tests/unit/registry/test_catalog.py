@@ -185,7 +185,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
         assert registry.catalog.table(ADDRESSES_PREFIX).by_name == {PAYMENT: (key, b"127.83.12.1")}
-        await registry.node.submit_batch([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
+        await registry.node.write_batch_async([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
         assert not registry.catalog.table(ADDRESSES_PREFIX).by_name
 
 
@@ -204,7 +204,7 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
         for key in (USAGE_PREFIX + b"2026-01-01/alice", MESH_PREFIX + b"x", stray, plan):
             await put(node, key, b"{}")
         assert seen == [({plan: node.revision}, [plan])]
-        assert list(catalog.strays) == [stray]
+        assert list(catalog.invalid_keys) == [stray]
         assert not catalog.table(b"/kvstore/undeclared/").by_key
 
         seen.clear()
@@ -215,7 +215,7 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
         assert catalog.table(GATEWAY_PREFIX).version != version
 
         catalog.unsubscribe_table(GATEWAY_PREFIX, changed)
-        await node.submit_batch([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
+        await node.write_batch_async([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
         assert len(seen) == 1
         assert not catalog.table(GATEWAY_PREFIX).by_key
 
