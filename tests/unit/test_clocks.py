@@ -44,7 +44,7 @@ ALLOWED = {
     # Spans have timestamps.
     "kvstore/extensions/tracing/requests.py": 1,
     # A saved backup records when it was taken.
-    "kvstore/cli/commands/snapshot.py": 1,
+    "kvstore/extensions/backups/cli.py": 1,
     # So does a scheduled one, and after a restart that gives the age of the last backup.
     "kvstore/extensions/backups/job_process.py": 2,
     # Recognizes backups that are dated in the future.
