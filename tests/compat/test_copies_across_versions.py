@@ -15,8 +15,8 @@ from kazoo.exceptions import KazooException
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from kvstore.client import Client
-from tests.process.test_mirror_api_data import mirroring
-from tests.process.test_restore_api_data import Backup
+from tests.contract.test_mirror import mirroring
+from tests.contract.test_restore import Backup
 from tests.support import commits
 from tests.support.api_data import ApiMember, api_member
 from tests.support.servers import make_cluster

@@ -81,7 +81,7 @@ STAGES = (
     Stage(
         "servers",
         (
-            *("tests/process", "tests/compat", "tests/unit", "-m", "nightly"),
+            *("tests/contract", "tests/process", "tests/compat", "tests/unit", "-m", "nightly"),
             *(f"--ignore={_FAULT_POINTS}", f"--ignore={_OVERLOAD}", f"--ignore={_POLICIES}"),
         ),
     ),
