@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.test_restore import Backup
-from tests.support.api_data import api_member
+from tests.support.api_data import Backup, api_member
 from tests.support.hashicorp import Tool
 from tests.support.time_limits import until
 

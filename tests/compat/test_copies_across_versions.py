@@ -15,10 +15,8 @@ from kazoo.exceptions import KazooException
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from kvstore.client import Client
-from tests.contract.test_mirror import mirroring
-from tests.contract.test_restore import Backup
 from tests.support import commits
-from tests.support.api_data import ApiMember, api_member
+from tests.support.api_data import ApiMember, Backup, api_member, mirroring
 from tests.support.servers import make_cluster
 from tests.support.time_limits import within_s
 from tests.support.tools import require

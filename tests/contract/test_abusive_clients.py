@@ -1,7 +1,6 @@
 """Sends the same abusive requests to every port of a member; none may delay other clients.
 
-New listeners are covered automatically: the member gets every `--listen-*` flag, and the ports are
-read from /proc.
+The member has every declared listener, and the ports are read from /proc.
 """
 
 from __future__ import annotations
@@ -11,20 +10,24 @@ import contextlib
 import os
 import random
 import re
+import select
+import socket
 import time
 import zlib
 from collections.abc import Iterable, Iterator
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from pathlib import Path
 
 import pytest
 
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.http.server import IDLE_S
-from kvstore.server.flags import FLAGS
+from tests.contract.declarations import PORT_FLAGS
+from tests.contract.drivers import ONE_PER_API, Driver, each_driver, new_name
+from tests.contract.members import Member, single_member
 from tests.support import zookeeper_frames
 from tests.support.attacks import PREFACE, SETTINGS, Bystander, anonymous_mib, h2_frame, p99_s
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.servers import Server
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import request_headers
 
@@ -33,8 +36,6 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 MIB = 1024 * 1024
 PATHS = ("/", "/v3/kv/txn", "/v3/watch", "/api/v1/login", "/v1/txn", "/eureka/apps/a")
 """Paths at which some front end reads a request body."""
-NO_PORTS = {"listen-curve-preferences"}
-"""`--listen-*` flags that do not open a port."""
 CLIENTS = 4
 """Concurrent clients per port and finite request."""
 SEND_S = 4.0
@@ -154,24 +155,45 @@ def listeners(server: Server) -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A member with every listener enabled."""
-    given = {"listen-client-urls", "listen-peer-urls", "listen-metrics-urls"}
-    flags = {each.name for each in FLAGS if each.name.startswith("listen-")} - NO_PORTS
-    more = dict(zip(sorted(flags - given), free_ports(20), strict=False))
-    extra = [
-        f"--{name}={'http://' if name.endswith('-urls') else ''}127.0.0.1:{port}"
-        for name, port in more.items()
-    ]
-    with make_cluster(tmp_path_factory.mktemp("listeners"), extra=extra) as cluster:
-        server = cluster.servers[0]
-        deadline = time.monotonic() + 10
-        while len(found := listeners(server)) < len(flags) and time.monotonic() < deadline:
-            time.sleep(0.1)
-        assert set(more.values()) <= set(found)
-        assert len(found) == len(flags)
-        yield server
-        assert "Traceback" not in server.log(), server.log()[-4000:]
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    with single_member(tmp_path_factory.mktemp("listeners")) as started:
+        found = listeners(started.server)
+        assert set(started.ports.values()) <= set(found)
+        assert len(found) == len(PORT_FLAGS)
+        yield started
+
+
+@pytest.fixture
+def server(member: Member) -> Server:
+    return member.server
+
+
+@each_driver(ONE_PER_API, slow=ONE_PER_API)
+def test_a_client_that_does_not_read_is_paused_or_disconnected(
+    member: Member, driver: type[Driver]
+) -> None:
+    """It sends valid requests until the member accepts no more. Others are served meanwhile."""
+    other, name = driver(member), new_name()
+    other.write(name)
+    requests, unsent, sent = other.pipeline(name), b"", 0
+    before = anonymous_mib(member.server)
+    with socket.socket() as connection:
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+            connection.setsockopt(socket.SOL_SOCKET, option, 65_536)
+        connection.connect(("127.0.0.1", other.port))
+        connection.setblocking(False)
+        with contextlib.suppress(ConnectionError):
+            while select.select([], [connection], [], SEND_S)[1]:
+                unsent = unsent or b"".join(islice(requests, 5000))
+                size = connection.send(unsent)
+                unsent, sent = unsent[size:], sent + size
+                assert sent < 64 * MIB, "the member keeps accepting requests"
+                assert other.read(name)
+        grown = anonymous_mib(member.server) - before
+        other.write(later := new_name())
+        assert other.read(later)
+    print(f"{driver.api}: accepted {sent / MIB:.1f} MiB, {grown:+.0f} MiB")
+    assert grown < GROWTH_MIB
 
 
 async def send(port: int, request: RawRequest) -> None:

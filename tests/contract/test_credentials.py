@@ -1,15 +1,21 @@
-"""A credential that is no longer valid gets an error from every API, never a shorter list."""
+"""Every API serves a valid credential, rejects any other, and names the user in the audit log.
+
+A credential that is no longer valid gets an error, never a shorter list.
+"""
 
 from __future__ import annotations
 
 import base64
 import http.client
 import json
+import re
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from itertools import count
+from pathlib import Path
 from queue import SimpleQueue
 from threading import Event
 from typing import Any
@@ -22,15 +28,343 @@ from dns.message import make_query
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
 from kvstore.client import Client, users
+from kvstore.extensions.ui.request import BASE
+from kvstore.extensions.ui.routes import ROUTES
+from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
+from tests.contract import drivers
+from tests.contract.declarations import DNS, HTTP, RPCS
+from tests.contract.drivers import (
+    DRIVERS,
+    ONE_PER_API,
+    VALUE,
+    DeniedError,
+    Driver,
+    each_driver,
+    new_name,
+)
+from tests.contract.members import ANONYMOUS, TIMEOUT_S, Credential, Member, single_member
 from tests.support import token_kinds
 from tests.support import zookeeper_frames as frames
+from tests.support.certificates import CertificateAuthority
 from tests.support.raw_zookeeper import RawZooKeeper
-from tests.support.servers import free_ports, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 
-SERVED, REJECTED = "served", "rejected"
+WITH_LOGINS = [each for each in DRIVERS if each.logins]
+each_login_driver = each_driver(WITH_LOGINS, slow=set(DRIVERS) - set(ONE_PER_API))
+
+SERVED, REJECTED, HIDDEN = "served", "rejected", "hidden"
+CHANGES: dict[str, Callable[[str], Any]] = {
+    "other user": lambda user: users.user_add(f"{user}-colleague", "secret"),
+    "password": lambda user: users.user_passwd(user, "another"),
+    "deletion": users.user_delete,
+    "revocation": users.token_revoke,
+}
+INVALIDATED_BY = {
+    "password": ("password", "deletion"),
+    "simple": ("password", "deletion"),
+    "jwt": ("other user", "password", "deletion"),
+    "long-lived": ("deletion", "revocation"),
+    "certificate": ("deletion",),
+}
+AUDITED_AS = {"simple": "password", "long-lived": "token"}
+
+
+class Secured:
+    """A member with authentication, TLS and the audit log, and its administrator.
+
+    Certificates name users only if it issues simple tokens, so that both settings are tested.
+    """
+
+    def __init__(self, member: Member, root: Client, login_kind: str) -> None:
+        assert member.ca is not None
+        self.member = member
+        self.ca = member.ca
+        self.root = root
+        self.login_kind = login_kind
+        self.records = {each: new_name() for each in DRIVERS}
+        for driver, name in self.records.items():
+            driver(member).write(name)
+
+    def add_user(self, role: str = "all") -> str:
+        """Adds a user whose password is `secret`, and who by default may access all keys."""
+        self.root.call(users.user_add(name := new_name(), "secret"))
+        if role:
+            self.root.call(users.user_grant_role(name, role))
+        return name
+
+    def log_in(self, user: str) -> str:
+        path = "/etcdserverpb.Auth/Authenticate"
+        return str(self.member.rpc(path, name=user, password="secret").token)
+
+    def credentials(self, user: str, driver: type[Driver]) -> list[tuple[str, Credential]]:
+        """Returns each kind of credential that the protocol has."""
+        secret, found = self.root.call(users.token_create(user, user)), []
+        if "token" in driver.logins:
+            found.append((self.login_kind, Credential(token=self.log_in(user))))
+            found.append(("long-lived", Credential(token=secret)))
+        if "password" in driver.logins:
+            found.append(("password", Credential(user, "secret")))
+            found.append(("long-lived", Credential(user, secret)))
+        if "certificate" in driver.logins and self.login_kind == "simple":
+            found.append(("certificate", Credential(certificate=self.ca.issue(user))))
+        return found
+
+    def outcome(self, driver: type[Driver], credential: Credential) -> tuple[str, str]:
+        """Returns the outcomes of a read and a write."""
+        client, read, write = driver(self.member, credential), REJECTED, REJECTED
+        with suppress(DeniedError):
+            read = SERVED if client.read(self.records[driver]) else HIDDEN
+        with suppress(DeniedError):
+            client.write(new_name())
+            write = SERVED
+        return read, write
+
+    def expect_audit_line(self, **fields: object) -> dict[str, Any]:
+        def matching() -> list[dict[str, Any]]:
+            lines = self.member.audit_lines()
+            return [each for each in lines if fields.items() <= each.items()]
+
+        until(matching, f"an audit line with {fields}", timeout_s=2)
+        return matching()[0]
+
+
+@contextmanager
+def secured_member(directory: Path, login_kind: str, *more: str) -> Iterator[Secured]:
+    ca = CertificateAuthority(directory / "ca")
+    own = ca.issue("server")
+    (directory / "crl").write_bytes(ca.revoke())
+    flags = ["--bcrypt-cost=4", "--dns-user=dns", "--audit-log=audit.log", "--client-crl-file=crl"]
+    flags += [f"--cert-file={own.cert}", f"--key-file={own.key}", f"--trusted-ca-file={ca.file}"]
+    flags += (
+        token_kinds.flags("jwt")
+        if login_kind == "jwt"
+        else ["--auth-token=simple", "--client-cert-auth"]
+    )
+    with single_member(directory, [*flags, *more], ca) as member:
+        with Client(member.server.endpoint) as client:
+            client.put("web", "value")
+            client.registry.register("web", id="1", address=ADDRESS, port=80, ttl=600).release()
+            consul = drivers.ConsulKeys(member)
+            consul.send("POST", "/v1/query", {"Name": "all", "Service": {"Service": "web"}})
+            consul.send("PUT", "/v1/kv/web", "value")
+            client.call(users.role_add("all"))
+            client.call(users.role_grant_permission("all", "", prefix=True, read=True, write=True))
+            client.call(users.user_add("dns", None))
+            client.call(users.user_add("root", "root"))
+            client.call(users.user_grant_role("root", "root"))
+            token = client.call(users.token_create("root", "root"))
+        with Client(member.server.endpoint, token=token) as root:
+            secured = Secured(member, root, login_kind)
+            root.call(users.auth_enable())
+            yield secured
+
+
+@pytest.fixture(scope="module", params=["simple", "jwt"])
+def secured(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Secured]:
+    with secured_member(tmp_path_factory.mktemp("credentials"), request.param) as started:
+        yield started
+
+
+# ---- every driver --------------------------------------------------------------------------------
+
+
+@each_login_driver
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_credential_works_until_it_is_invalidated(
+    secured: Secured, driver: type[Driver], change: str
+) -> None:
+    credentials = secured.credentials(user := secured.add_user(), driver)
+    for kind, credential in credentials:
+        assert secured.outcome(driver, credential) == (SERVED, SERVED), kind
+    secured.root.call(CHANGES[change](user))
+    for kind, credential in credentials:
+        expected = REJECTED if change in INVALIDATED_BY[kind] else SERVED
+        assert secured.outcome(driver, credential) == (expected, expected), kind
+
+
+@each_login_driver
+def test_a_revoked_permission_applies_to_every_credential(
+    secured: Secured, driver: type[Driver]
+) -> None:
+    credentials = secured.credentials(user := secured.add_user(), driver)
+    for kind, credential in credentials:
+        assert secured.outcome(driver, credential) == (SERVED, SERVED), kind
+    secured.root.call(users.user_revoke_role(user, "all"))
+    credentials.append(("new login", Credential(token=secured.log_in(user))))
+    for kind, credential in credentials:
+        read, write = secured.outcome(driver, credential)
+        assert (read != SERVED or driver.is_public, write) == (True, REJECTED), kind
+
+
+@each_login_driver
+def test_missing_and_wrong_credentials_are_rejected(secured: Secured, driver: type[Driver]) -> None:
+    user = secured.add_user()
+    # A certificate names no user without --client-cert-auth.
+    unknown = secured.ca.issue("nobody" if secured.login_kind == "simple" else user)
+    for credential in (
+        ANONYMOUS,
+        Credential(token="wrong"),
+        Credential(user, "wrong"),
+        Credential(certificate=unknown),
+    ):
+        read, write = secured.outcome(driver, credential)
+        assert (read != SERVED, write) == (True, REJECTED), credential
+
+
+@each_login_driver
+def test_a_rejected_certificate_overrides_a_valid_login(
+    secured: Secured, driver: type[Driver]
+) -> None:
+    (_, login), *_ = secured.credentials(secured.add_user(), driver)
+    valid, revoked, expired = secured.ca.issue(), secured.ca.issue(), secured.ca.issue(days=-1)
+    foreign = CertificateAuthority(secured.ca.directory / "other").issue()
+    (draft := secured.ca.directory / "draft").write_bytes(secured.ca.revoke(revoked))
+    draft.replace(secured.member.server.directory / "crl")
+    assert secured.outcome(driver, login._replace(certificate=valid)) == (SERVED, SERVED)
+    for certificate in (revoked, expired, foreign):
+        assert secured.outcome(driver, login._replace(certificate=certificate)) == (REJECTED,) * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["simple", "jwt"])
+def test_a_token_expires_but_a_password_does_not(tmp_path: Path, kind: str) -> None:
+    ttl_s = 5
+    flag = (
+        f"{token_kinds.flags(kind)[0]},ttl={ttl_s}s"
+        if kind == "jwt"
+        else f"--auth-token-ttl={ttl_s}"
+    )
+    with secured_member(tmp_path, kind, flag) as secured:
+        user, used = secured.add_user(), []
+        for driver in WITH_LOGINS:
+            logins = {
+                "token": Credential(token=secured.log_in(user)),
+                "password": Credential(user, "secret"),
+            }
+            used += [(driver, each, logins[each]) for each in logins if each in driver.logins]
+            for each in logins.keys() & driver.logins:
+                assert secured.outcome(driver, logins[each]) == (SERVED, SERVED), (driver, each)
+        time.sleep(ttl_s + 1)  # polling would extend a simple token
+        for driver, each, credential in used:
+            expected = SERVED if each == "password" else REJECTED
+            assert secured.outcome(driver, credential) == (expected, expected), (driver, each)
+
+
+def test_the_audit_log_names_the_user_of_each_change_and_denial(secured: Secured) -> None:
+    expected: list[dict[str, str]] = []
+    secrets = ["secret"]
+    for driver in WITH_LOGINS:
+        for index in range(len(secured.credentials(secured.add_user(), driver))):
+            for role, result in (("all", "ok"), ("", "denied")):
+                kind, credential = secured.credentials(user := secured.add_user(role), driver)[
+                    index
+                ]
+                with suppress(DeniedError):
+                    driver(secured.member, credential).write(new_name())
+                line = {"api": driver.api, "user": user, "result": result}
+                line |= {"kind": "change"} if role else {}  # ZooKeeper denies the login itself
+                line["auth"] = AUDITED_AS.get(kind, kind)
+                expected.append(line)
+                secrets += filter(None, (credential.token, credential.password))
+    for line in expected:
+        assert secured.expect_audit_line(**line)["source"].startswith("127.0.0.1:")
+    text = json.dumps(secured.member.audit_lines())
+    assert not [
+        each for each in secrets if f'"{each}"' in text or (each != "secret" and each in text)
+    ]
+
+
+# ---- every declaration ---------------------------------------------------------------------------
+
+
+def invalid_credentials(secured: Secured) -> dict[str, Credential]:
+    """Returns credentials that once belonged to an administrator, and some that never did."""
+    user, deleted = secured.add_user("root"), secured.add_user("root")
+    found = {
+        "revoked token": Credential(token=secured.root.call(users.token_create(user, user))),
+        "outdated token": Credential(token=secured.log_in(user)),
+        "deleted user's token": Credential(token=secured.log_in(deleted)),
+        "deleted user's certificate": Credential(certificate=secured.ca.issue(deleted)),
+        "wrong token": Credential(token="wrong"),
+        "missing credential": ANONYMOUS,
+    }
+    secured.root.call(users.token_revoke(user))
+    secured.root.call(users.user_passwd(user, "another"))
+    secured.root.call(users.user_delete(deleted))
+    return found
+
+
+def request_for(path: str) -> bytes:
+    """Sets the text fields, so that more requests pass validation and reach a permission check."""
+    try:
+        request = message_types(path)[0]()
+    except KeyError:  # not defined in protos/
+        return b""
+    for field in request.DESCRIPTOR.fields:
+        if field.type == field.TYPE_STRING and not field.is_repeated:
+            setattr(request, field.name, "default")
+    return request.SerializeToString()
+
+
+def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
+    def outcome(path: str, credential: Credential) -> str:
+        method, token = secured.member.channel(credential).stream_stream(path), credential.token
+        try:
+            list(method(iter([request_for(path)]), TIMEOUT_S, [("token", token)] if token else []))
+        except grpc.RpcError as error:
+            return REJECTED if drivers.is_denial(error.details()) else error.details()
+        return SERVED
+
+    root = Credential(token=secured.root.call(users.token_create(new_name(), "root")))
+    credentials, accepted = invalid_credentials(secured), []
+    for path, rule in RPCS.items():
+        for kind, credential in credentials.items():
+            if rule == "open" or (rule == "optional_auth" and credential is ANONYMOUS):
+                continue
+            found = outcome(path, credential)
+            if (rule, kind, secured.login_kind) == ("failover", "outdated token", "jwt"):
+                assert found == SERVED, "a change to any user would interrupt a proxy's traffic"
+            # An RPC may validate first. Then an administrator gets the same error.
+            elif found == SERVED or (found != REJECTED and found != outcome(path, root)):
+                accepted.append(f"{path} with a {kind}: {found}")
+    assert not accepted, "\n".join(accepted)
+    for path in (path for path, rule in RPCS.items() if rule != "open"):
+        secured.expect_audit_line(operation=path.rpartition(".")[2], result="denied")
+
+
+def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:
+    """The table includes the `api_handlers` of all extensions."""
+    for credential in invalid_credentials(secured).values():
+        client = drivers.HttpApi(secured.member, credential)
+        for route in (each for each in ROUTES if not each.is_open):
+            with pytest.raises(DeniedError):
+                client.send(route.method, BASE + re.sub(r"{\w+}", "web", route.path))
+
+
+def test_ports_without_authentication_reveal_no_record(secured: Secured) -> None:
+    """The user in --dns-user has no permissions."""
+    server = secured.member.server
+    for driver in (each for each in DRIVERS if not each.logins):
+        with suppress(DeniedError):
+            assert not driver(secured.member).read(secured.records[driver])
+    key = base64.b64encode(secured.records[drivers.Keys].encode()).decode()
+    for port in (server.http_port, server.peer_port):
+        for request in (("GET", "/metrics"), ("POST", "/v3/kv/range", json.dumps({"key": key}))):
+            connection, text = http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S), b""
+            with closing(connection), suppress(ConnectionError, http.client.HTTPException):
+                connection.request(*request)
+                text = connection.getresponse().read()
+            assert VALUE.encode() not in text
+            assert base64.b64encode(VALUE.encode()) not in text
+
+
+# ---- lists and streams ---------------------------------------------------------------------------
+
 NO_AUTH = -102
 ADDRESS = "10.1.2.3"
 REGISTRY = "/kvstore.registry.v1.Registry/"
@@ -50,28 +384,17 @@ LISTS = {
         *("/v1/kv/?keys", "/v1/kv/web", "/v1/query/all/execute"),
     ),
 }
-_numbers = count()
+PORTS = {"http": HTTP, "dns": DNS} | {
+    each: f"listen-{each}" for each in ("eureka", "consul", "zookeeper")
+}
 
 
-class Member:
-    """A member that serves every API, with a service and a key that are both named `web`."""
+class Lists:
+    """Requests every list of the APIs, on a member with a service and a key named `web`."""
 
-    def __init__(self, ports: dict[str, int], root: Client, channel: Any) -> None:
-        self.ports = ports
-        self.root = root
-        self.channel = channel
-
-    def add_user(self, name: str = "") -> str:
-        """Adds a user who may read everything, and whose password is `secret`."""
-        name = name or f"user-{next(_numbers)}"
-        self.root.call(users.user_add(name, "secret"))
-        self.root.call(users.user_grant_role(name, "all"))
-        return name
-
-    def log_in(self, user: str) -> str:
-        request = rpc_pb2.AuthenticateRequest(name=user, password="secret").SerializeToString()
-        response = self.channel.unary_unary("/etcdserverpb.Auth/Authenticate")(request, timeout=30)
-        return str(rpc_pb2.AuthenticateResponse.FromString(response).token)
+    def __init__(self, member: Member) -> None:
+        self.ports = {api: member.ports[flag] for api, flag in PORTS.items()}
+        self.channel = member.channel()
 
     def send(
         self, api: str, path: str, authorization: str, method: str = "GET", body: Any = None
@@ -152,115 +475,69 @@ def assert_all(outcome: str, found: dict[str, str]) -> None:
     assert found == dict.fromkeys(found, outcome)
 
 
-@pytest.fixture(scope="module", params=["simple", "jwt"])
-def login_kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
-@pytest.fixture(scope="module")
-def member(login_kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    ports = dict(zip((*LISTS, "zookeeper", "dns"), free_ports(5), strict=True))
-    flags = [f"--listen-{api}=127.0.0.1:{port}" for api, port in ports.items() if api != "http"]
-    flags += [f"--listen-client-http-urls=http://127.0.0.1:{ports['http']}"]
-    flags += ["--bcrypt-cost=4", "--dns-user=dns", *token_kinds.flags(login_kind)]
-    with make_cluster(tmp_path_factory.mktemp("credentials"), extra=flags) as cluster:
-        (server,) = cluster.servers
-        with Client(server.endpoint) as client:
-            client.put("web", "value")
-            client.registry.register("web", id="1", address=ADDRESS, port=80, ttl=600)
-            client.call(users.role_add("all"))
-            client.call(users.role_grant_permission("all", "", prefix=True, read=True, write=True))
-            client.call(users.user_add("root", "root"))
-            client.call(users.user_grant_role("root", "root"))
-            token = client.call(users.token_create("root", "root"))
-            with (
-                Client(server.endpoint, token=token) as root,
-                grpc.insecure_channel(server.endpoint) as channel,
-            ):
-                member = Member(ports, root, channel)
-                query = {"Name": "all", "Service": {"Service": "web"}}
-                assert member.send("consul", "/v1/query", "", "POST", query) == SERVED
-                assert member.send("consul", "/v1/kv/web", "", "PUT", "value") == SERVED
-                root.call(users.auth_enable())
-                yield member
-                root.call(users.auth_disable())
-        assert "Traceback" not in server.log(), server.log()[-4000:]
-
-
-CHANGES: dict[str, Callable[[str], Any]] = {
-    "other user": lambda user: users.user_add(f"{user}-colleague", "secret"),
-    "password": lambda user: users.user_passwd(user, "another"),
-    "deletion": users.user_delete,
-    "revocation": users.token_revoke,
-}
-INVALIDATED_BY = {
-    "password": ("password", "deletion"),
-    "simple": ("password", "deletion"),
-    "jwt": ("other user", "password", "deletion"),
-    "long-lived": ("deletion", "revocation"),
-}
+@pytest.fixture
+def lists(secured: Secured) -> Lists:
+    return Lists(secured.member)
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_every_api_serves_everything_or_rejects(
-    member: Member, login_kind: str, change: str
-) -> None:
-    user = member.add_user()
-    secret = member.root.call(users.token_create(user, user))
+def test_every_list_is_complete_or_rejected(secured: Secured, lists: Lists, change: str) -> None:
+    user = secured.add_user()
+    secret = secured.root.call(users.token_create(user, user))
     probes = [
-        (login_kind, partial(member.by_token, member.log_in(user))),
-        ("long-lived", partial(member.by_token, secret)),
-        ("long-lived", partial(member.by_password, user, secret)),
-        ("password", partial(member.by_password, user, "secret")),
+        (secured.login_kind, partial(lists.by_token, secured.log_in(user))),
+        ("long-lived", partial(lists.by_token, secret)),
+        ("long-lived", partial(lists.by_password, user, secret)),
+        ("password", partial(lists.by_password, user, "secret")),
     ]
     for _, probe in probes:
         assert_all(SERVED, probe())
-    member.root.call(CHANGES[change](user))
+    secured.root.call(CHANGES[change](user))
     for kind, probe in probes:
         assert_all(REJECTED if change in INVALIDATED_BY[kind] else SERVED, probe())
 
 
-def test_no_request_with_a_password_fails_while_other_users_change(member: Member) -> None:
-    authorization, done = basic(member.add_user(), "secret"), Event()
+def test_no_request_with_a_password_fails_while_other_users_change(
+    secured: Secured, lists: Lists
+) -> None:
+    authorization, done = basic(secured.add_user(), "secret"), Event()
     instance = {"instanceId": "1", "app": "PAY", "hostName": "pay", "ipAddr": "10.0.0.1"}
     body = {"instance": {**instance, "dataCenterInfo": {"@class": "MyInfo", "name": "MyOwn"}}}
 
     def add_users() -> None:
         while not done.is_set():
-            member.add_user()
+            secured.add_user()
 
     outcomes: Counter[str] = Counter()
     with ThreadPoolExecutor() as threads:
         adding = threads.submit(add_users)
         try:
             for _ in range(20):
-                outcomes[
-                    member.send("eureka", "/eureka/apps/PAY", authorization, "POST", body)
-                ] += 1
-                outcomes[member.send("eureka", "/eureka/apps/PAY/1", authorization, "PUT")] += 1
-                outcomes[member.send("eureka", "/eureka/apps", authorization)] += 1
-                outcomes[member.send("http", "/api/v1/services", authorization)] += 1
+                outcomes[lists.send("eureka", "/eureka/apps/PAY", authorization, "POST", body)] += 1
+                outcomes[lists.send("eureka", "/eureka/apps/PAY/1", authorization, "PUT")] += 1
+                outcomes[lists.send("eureka", "/eureka/apps", authorization)] += 1
+                outcomes[lists.send("http", "/api/v1/services", authorization)] += 1
         finally:
             done.set()
         adding.result()
     assert outcomes == {SERVED: 80}
 
 
-def test_revocation_closes_only_the_streams_of_that_token(member: Member) -> None:
-    user = member.add_user()
-    old, new = (member.root.call(users.token_create(f"{user}-{n}", user)) for n in (1, 2))
+def test_revocation_closes_only_the_streams_of_that_token(secured: Secured, lists: Lists) -> None:
+    user = secured.add_user()
+    old, new = (secured.root.call(users.token_create(f"{user}-{n}", user)) for n in (1, 2))
     watch = registry_pb2.WatchRequest(service={"service": user})
     key_watch = rpc_pb2.WatchRequest(create_request={"key": user.encode()})
     requests = {REGISTRY + "Watch": watch, "/etcdserverpb.Watch/Watch": key_watch, ADS: ENDPOINTS}
     revoked, valid = (
-        [member.open(path, request, token) for path, request in requests.items()]
+        [lists.open(path, request, token) for path, request in requests.items()]
         for token in (old, new)
     )
     for call in (*revoked, *valid):
         next(call)
-    member.root.call(users.token_revoke(f"{user}-1"))
-    member.root.put(user, "value")
-    with member.root.registry.register(user, id="1", address=ADDRESS, port=80, ttl=600):
+    secured.root.call(users.token_revoke(f"{user}-1"))
+    secured.root.put(user, "value")
+    with secured.root.registry.register(user, id="1", address=ADDRESS, port=80, ttl=600):
         for call in revoked:
             with pytest.raises(grpc.RpcError, match="invalid auth token"):
                 next(call)
@@ -271,13 +548,14 @@ def test_revocation_closes_only_the_streams_of_that_token(member: Member) -> Non
         call.cancel()
 
 
-def test_dns_rejects_queries_once_its_user_is_deleted(member: Member) -> None:
+def test_dns_rejects_queries_once_its_user_is_deleted(secured: Secured, lists: Lists) -> None:
     def rcode() -> int:
         query = make_query("web.service.consul", "A")
-        return dns.query.tcp(query, "127.0.0.1", 30, member.ports["dns"]).rcode()
+        return dns.query.tcp(query, "127.0.0.1", 30, lists.ports["dns"]).rcode()
 
-    member.add_user("dns")
-    member.add_user()
+    secured.root.call(users.user_grant_role("dns", "all"))
+    secured.add_user()
     assert rcode() == rcode() == dns.rcode.NOERROR
-    member.root.call(users.user_delete("dns"))
+    secured.root.call(users.user_delete("dns"))
     assert rcode() == dns.rcode.REFUSED
+    secured.root.call(users.user_add("dns", None))

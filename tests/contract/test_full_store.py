@@ -1,4 +1,4 @@
-"""Instance health keeps changing in a full store, on every API; other writes stay rejected."""
+"""In a full store, every API serves reads and health changes, and rejects other writes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,8 @@ import pytest
 from kvstore.client import Client, NoSpaceError, PermissionDeniedError
 from kvstore.client.registry import Check, Health, Selection, TcpCheck
 from kvstore.pb import rpc_pb2
+from tests.contract.drivers import DeniedError, Driver, RequestError, each_driver, new_name
+from tests.contract.members import Member, single_member
 from tests.support import commits
 from tests.support.builds import environment
 from tests.support.rpc import Rpc
@@ -56,10 +58,8 @@ def _http(port: int, method: str, path: str, body: object = None) -> tuple[int, 
         return 0, None
 
 
-def _raise_nospace(server: Server) -> None:
-    request = rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc_pb2.NOSPACE
-    )
+def _raise_nospace(server: Server, action: str = "ACTIVATE") -> None:
+    request = rpc_pb2.AlarmRequest(action=action, memberID=1, alarm=rpc_pb2.NOSPACE)
     with Rpc(server.endpoint) as rpc:
         rpc.call("Maintenance", "Alarm", request)
 
@@ -68,9 +68,40 @@ def _routable(client: Client, service: str) -> int:
     return sum(each.routable for each in client.registry.get_instances(service))
 
 
-def test_health_changes_on_every_api(tmp_path: Path) -> None:
-    consul, eureka = free_ports(2)
-    flags = [f"--listen-consul=127.0.0.1:{consul}", f"--listen-eureka=127.0.0.1:{eureka}"]
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    with single_member(tmp_path_factory.mktemp("full")) as member:
+        yield member
+
+
+@pytest.fixture
+def member(shared: Member) -> Iterator[Member]:
+    yield shared
+    _raise_nospace(shared.server, "DEACTIVATE")
+
+
+@each_driver()
+def test_reads_succeed_and_writes_fail_until_there_is_space(
+    member: Member, driver: type[Driver]
+) -> None:
+    client, old, new = driver(member), new_name(), new_name()
+    client.write(old)
+    _raise_nospace(member.server)
+    if driver.needs_space:
+        with pytest.raises(RequestError) as raised:
+            client.write(new)
+        assert not isinstance(raised.value, DeniedError)
+        assert not client.read(new)
+    else:
+        client.write(new_name())
+    assert client.read(old)
+    _raise_nospace(member.server, "DEACTIVATE")
+    client.write(new)
+    assert client.read(new)
+
+
+def test_health_changes_on_every_api(member: Member) -> None:
+    consul, eureka = member.ports["listen-consul"], member.ports["listen-eureka"]
 
     def agent(path: str, body: object = None) -> int:
         return _http(consul, "PUT", f"/v1/agent/{path}", body)[0]
@@ -92,13 +123,13 @@ def test_health_changes_on_every_api(tmp_path: Path) -> None:
         }
         return _http(eureka, "POST", "/eureka/apps/SHOP", {"instance": instance})[0]
 
-    with make_cluster(tmp_path, extra=flags) as cluster, Client(cluster.endpoints) as client:
+    with Client(member.server.endpoint) as client:
         _wait_for(lambda: register("UP", 1) == 204)
         checks = [{"CheckID": name, "TTL": "60s", "Status": "passing"} for name in "ab"]
         web = {"Name": "web", "Port": 80, "Checks": checks}
         _wait_for(lambda: agent("service/register", web) == 200)
         payment = client.registry.register("payment", port=8080, ttl=2, grace=300)
-        _raise_nospace(cluster.servers[0])
+        _raise_nospace(member.server)
 
         payment.release()
         _wait_for(lambda: not _routable(client, "payment"))
@@ -134,19 +165,18 @@ def test_health_changes_on_every_api(tmp_path: Path) -> None:
             client.put("key", "value")
 
 
-def test_a_lapsed_consul_ttl_check_recovers(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+def test_a_lapsed_consul_ttl_check_recovers(member: Member) -> None:
+    port = member.ports["listen-consul"]
 
     def status() -> str:
         return str(_http(port, "GET", "/v1/agent/checks")[1]["disk"]["Status"])
 
-    with make_cluster(tmp_path, extra=[f"--listen-consul=127.0.0.1:{port}"]) as cluster:
-        check = {"Name": "disk", "TTL": "2s", "Status": "passing"}
-        _wait_for(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
-        _raise_nospace(cluster.servers[0])
-        _wait_for(lambda: status() == "critical")
-        assert _http(port, "PUT", "/v1/agent/check/pass/disk")[0] == 200
-        assert status() == "passing"
+    check = {"Name": "disk", "TTL": "2s", "Status": "passing"}
+    _wait_for(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
+    _raise_nospace(member.server)
+    _wait_for(lambda: status() == "critical")
+    assert _http(port, "PUT", "/v1/agent/check/pass/disk")[0] == 200
+    assert status() == "passing"
 
 
 @pytest.mark.slow

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from tests.support.api_data import ApiMember, api_member
+from tests.support.api_data import COMMAND, ApiMember, api_member, mirroring
 from tests.support.builds import ROOT
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 
 pytestmark = pytest.mark.process
-
-COMMAND = (sys.executable, "-m", "kvstore.cli.main", f"--command-timeout={within_s(0.5)}s")
 
 
 @pytest.fixture(scope="module")
@@ -32,33 +28,6 @@ def source() -> Iterator[ApiMember]:
 def target() -> Iterator[ApiMember]:
     with api_member() as member:
         yield member
-
-
-@contextmanager
-def mirroring(
-    source: ApiMember, target: ApiMember, log: Path, prefix: str = "", renamed: str | None = None
-) -> Iterator[Callable[[], None]]:
-    """Yields a function that waits until the mirror has caught up."""
-    renamed = prefix if renamed is None else renamed
-    command = [*COMMAND, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints]
-    command += [f"--prefix={prefix}", f"--dest-prefix={renamed}"]
-
-    def caught_up() -> None:
-        token = uuid4().hex.encode()
-        source.etcd.put(f"{prefix}~marker", token)
-
-        def arrived() -> bool:
-            assert process.poll() is None, log.read_text()
-            return (kv := target.etcd.get(f"{renamed}~marker")) and kv.value.endswith(token)
-
-        until(arrived, "the mirror has caught up")
-
-    with log.open("w") as output, subprocess.Popen(command, cwd=ROOT, stderr=output) as process:
-        try:
-            caught_up()
-            yield caught_up
-        finally:
-            process.kill()
 
 
 def test_zookeeper_trees(source: ApiMember, target: ApiMember, tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
-"""A rolling restart under load through every API.
+"""Leader transfers and a rolling restart under load through every API.
 
-No request fails on a member that stays up, and sessions, locks and instances survive. The clients
-do not retry, except where etcd's clients must: after "leader changed" in a gRPC read.
+No request fails on a member that stays up, and records, sessions, locks and instances survive. The
+clients do not retry, except where etcd's clients must: after "leader changed" in a gRPC read.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import http.client
 import json
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count
@@ -24,29 +24,31 @@ import pytest
 
 from kvstore.errors import LEADER_CHANGED
 from kvstore.pb import registry_pb2, rpc_pb2
+from tests.contract.declarations import DNS
+from tests.contract.drivers import DRIVERS, Driver, new_name
+from tests.contract.members import TIMEOUT_S, Member, running
 from tests.support import zookeeper_frames as zk
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.time_limits import until, within_s
+from tests.support.servers import make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
 from tests.unit.extensions.eureka.eureka import record
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
-LISTENERS = ("consul", "eureka", "zookeeper", "dns")
 TTL_S = 20
-TIMEOUT_S = within_s(3)
 
 
 class Application:
-    """Keeps one object of each API alive. Each `use_*` method creates its objects on first use, and
-    then sends one round of requests to the current member."""
+    """Writes records with every driver, and keeps one object of each API alive. Each `use_*` method
+    creates its objects on first use, and then sends one round of requests to the current member."""
 
-    def __init__(self, ports: dict[str, dict[str, int]]) -> None:
+    def __init__(self, driver_interval_s: float) -> None:
         self.rounds: Counter[str] = Counter()
-        self._all_ports = ports
+        self.written: dict[type[Driver], list[str]] = {each: [] for each in DRIVERS}
+        self._driver_interval_s = driver_interval_s
         self._numbers = count(1)
         self._lease = 0
         self._session = ""
@@ -54,39 +56,46 @@ class Application:
         self._zookeeper_session: zk.Connected | None = None
 
     @contextmanager
-    def using(self, server: Server) -> Iterator[None]:
+    def using(self, member: Member) -> Iterator[None]:
         """Sends requests to this member, from before the block until after it."""
-        self._server, self._ports = server, self._all_ports[server.name]
-        uses = [getattr(self, name) for name in dir(self) if name.startswith("use_")]
+        server = member.server
+        self._server, self._ports = server, member.ports
+        uses = {name: getattr(self, name) for name in dir(self) if name.startswith("use_")}
+        uses |= {each.__name__: partial(self._drive, each(member)) for each in DRIVERS}
         over = threading.Event()
         failures: list[str] = []
 
-        def repeat(use: Callable[[], None]) -> None:
-            while not over.wait(0.01):
+        def repeat(name: str) -> None:
+            while not over.wait(0.01 if name.startswith("use_") else self._driver_interval_s):
                 try:
-                    use()
+                    uses[name]()
                 except Exception as error:
-                    failures.append(f"{use.__name__} at {server.name}: {error!r}")
-                self.rounds[use.__name__] += 1
+                    failures.append(f"{name} at {server.name}: {error!r}")
+                self.rounds[name] += 1
 
         def wait_for_a_round() -> None:
             before = self.rounds.copy()
-            until(lambda: all(self.rounds[u.__name__] > before[u.__name__] + 1 for u in uses))
+            until(lambda: all(self.rounds[name] > before[name] + 1 for name in uses))
             assert not failures, "\n".join(failures[:10])
 
         with ExitStack() as stack:
             self._rpc = stack.enter_context(Rpc(server.endpoint, TIMEOUT_S))
             self._zookeeper = stack.enter_context(
-                RawZooKeeper(self._ports["zookeeper"], resume=self._zookeeper_session)
+                RawZooKeeper(self._ports["listen-zookeeper"], resume=self._zookeeper_session)
             )
-            for use in uses:
-                thread = threading.Thread(target=repeat, args=(use,))
+            for name in uses:
+                thread = threading.Thread(target=repeat, args=(name,))
                 thread.start()
                 stack.callback(thread.join)
             stack.callback(over.set)
             wait_for_a_round()
             yield
             wait_for_a_round()
+
+    def _drive(self, driver: Driver) -> None:
+        driver.write(name := new_name())
+        self.written[type(driver)].append(name)
+        assert driver.read(name), "the member does not show its own write"
 
     def _http(self, port: int, method: str, path: str, body: Any = None) -> Any:
         headers = {"Content-Type": "application/json", "Accept": "application/json"}
@@ -157,7 +166,7 @@ class Application:
         call("GET", "keys")
 
     def _consul(self, method: str, path: str, body: Any = None) -> Any:
-        return self._http(self._ports["consul"], method, f"/v1/{path}", body)
+        return self._http(self._ports["listen-consul"], method, f"/v1/{path}", body)
 
     def use_consul_catalog(self) -> None:
         checks = [{"CheckID": each, "TTL": f"{TTL_S}s", "Status": "passing"} for each in "ab"]
@@ -184,7 +193,7 @@ class Application:
 
     def use_eureka(self) -> None:
         def call(method: str, path: str, body: Any = None) -> Any:
-            return self._http(self._ports["eureka"], method, f"/eureka/apps/PAY{path}", body)
+            return self._http(self._ports["listen-eureka"], method, f"/eureka/apps/PAY{path}", body)
 
         if self.rounds["use_eureka"]:
             call("PUT", "/h1")
@@ -208,36 +217,37 @@ class Application:
     def use_dns(self) -> None:
         registered = self.rounds["use_registry_grpc"]
         query = dns.message.make_query("grpc.default.svc.kv.local", "A")
-        response = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, self._ports["dns"])
+        response = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, self._ports[DNS])
         assert response.answer or not registered
 
 
-def is_serving(zookeeper_port: int) -> bool:
-    try:
-        with RawZooKeeper(zookeeper_port) as client:
-            return not client.call(zk.CLOSE).error
-    except OSError:
-        return False
+def transfer_leadership(leader: Member, successor: Member) -> None:
+    target = successor.rpc("/etcdserverpb.Maintenance/Status").header.member_id
+    leader.rpc("/etcdserverpb.Maintenance/MoveLeader", targetID=target)
 
 
-@pytest.mark.parametrize("restarts", [3, pytest.param(30, marks=pytest.mark.slow)])
-def test_no_request_fails_and_sessions_survive(tmp_path: Path, restarts: int) -> None:
+@pytest.mark.parametrize(
+    ("restarts", "driver_interval_s"), [(3, 0.2), pytest.param(30, 0.02, marks=pytest.mark.slow)]
+)
+def test_no_request_fails_and_nothing_is_lost(
+    tmp_path: Path, restarts: int, driver_interval_s: float
+) -> None:
     cluster = make_cluster(tmp_path, size=3, extra=(f"--election-timeout={1000 * ELECTION_S}",))
-    free = iter(free_ports(3 * len(LISTENERS)))
-    ports = {each.name: {api: next(free) for api in LISTENERS} for each in cluster.servers}
-    for server in cluster.servers:
-        server.extra += tuple(
-            f"--listen-{api}=127.0.0.1:{port}" for api, port in ports[server.name].items()
-        )
-    application = Application(ports)
-    with cluster:
+    application = Application(driver_interval_s)
+    with running(cluster, shares_port=True) as members:
         for number in range(restarts):
-            leader = leader_of(cluster)
-            followers = [each for each in cluster.servers if each is not leader]
+            leader = members[cluster.servers.index(leader_of(cluster))]
+            followers = [each for each in members if each is not leader]
             # The leader restarts, watched from each follower, and then a follower does.
             restarted = followers[0] if number % 3 == 2 else leader
             used = leader if number % 3 == 2 else followers[number % 3]
-            until(partial(is_serving, ports[used.name]["zookeeper"]), "ZooKeeper is served")
             with application.using(used):
-                assert restarted.stop() == 0
-                restarted.start()
+                restarted.restart()
+                if used is leader:
+                    transfer_leadership(leader, followers[1])
+                    transfer_leadership(followers[1], leader)
+        restarted.rpc("/etcdserverpb.KV/Range", key=b"a")  # waits until it has caught up
+        for driver, names in application.written.items():
+            # Some drivers read the list of all their records, so take a sample.
+            for name in names[:: 1 + len(names) // 50]:
+                assert driver(restarted).read(name), driver

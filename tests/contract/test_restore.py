@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from kazoo.exceptions import BadVersionError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
@@ -20,7 +20,7 @@ from kvstore.client import gateway
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.pb import zookeeper_pb2
 from kvstore.store.statemachine.znodes import records
-from tests.support.api_data import ApiMember, api_member
+from tests.support.api_data import ApiMember, Backup, api_member
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 
@@ -28,27 +28,6 @@ pytestmark = pytest.mark.process
 
 NO_ADMIN = [make_acl("world", "anyone", read=True, write=True, create=True, delete=True)]
 ALSO_LOCAL = [*OPEN_ACL_UNSAFE, make_acl("ip", "127.0.0.1", read=True)]
-
-
-class Backup:
-    """Saves a member's backup and restores from it."""
-
-    def __init__(self, member: ApiMember, directory: Path) -> None:
-        self._flags = [f"--endpoints={member.endpoints}", "--command-timeout=60s"]
-        self._file = str(directory / "backup.db")
-
-    def save(self) -> None:
-        assert self.run("save").exit_code == 0
-
-    def run(self, command: str, *flags: str) -> Result:
-        return CliRunner().invoke(cli, [*self._flags, "snapshot", command, self._file, *flags])
-
-    def restore(self, *flags: str) -> dict[str, str]:
-        """Returns the action and reason by key."""
-        result = self.run("restore-prefix", *flags)
-        assert result.exit_code == 0, (result.output, result.exception)
-        lines = (line.split(maxsplit=2) for line in result.stdout.splitlines()[:-1])
-        return {key: " ".join((action, *reason)) for action, key, *reason in lines}
 
 
 @pytest.fixture(scope="module")

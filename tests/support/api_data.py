@@ -1,27 +1,43 @@
-"""A member with the Consul and ZooKeeper APIs, for tests that restore or mirror their data."""
+"""A member with the Consul and ZooKeeper APIs, and the commands that restore or mirror data."""
 
 from __future__ import annotations
 
 import base64
 import json
+import subprocess
+import sys
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Protocol
+from uuid import uuid4
 
+from click.testing import CliRunner, Result
 from kazoo.client import KazooClient
 
+from kvstore.cli.main import cli
 from kvstore.client import Client
 from kvstore.server.local import READY_TEXT
+from tests.support.builds import ROOT
 from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.time_limits import until
+from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 
-__all__ = ("ApiMember", "api_member")
+COMMAND = (sys.executable, "-m", "kvstore.cli.main", f"--command-timeout={within_s(0.5)}s")
+
+
+class Copied(Protocol):
+    """The source or destination of a copy."""
+
+    @property
+    def endpoints(self) -> str: ...
+
+    @property
+    def etcd(self) -> Client: ...
 
 
 @dataclass
@@ -79,3 +95,51 @@ def api_member(*flags: str, sources: Path | None = None) -> Iterator[ApiMember]:
         with cluster, kazoo(zookeeper) as zk, Client(cluster.endpoints, timeout=60) as etcd:
             until(lambda: READY_TEXT.decode() in cluster.servers[0].log(), "all listeners are open")
             yield ApiMember(cluster.endpoints, consul, zookeeper, etcd, zk, cluster.servers[0])
+
+
+class Backup:
+    """Saves a member's backup and restores from it."""
+
+    def __init__(self, member: Copied, directory: Path) -> None:
+        self._flags = [f"--endpoints={member.endpoints}", "--command-timeout=60s"]
+        self._file = str(directory / "backup.db")
+
+    def save(self) -> None:
+        assert self.run("save").exit_code == 0
+
+    def run(self, command: str, *flags: str) -> Result:
+        return CliRunner().invoke(cli, [*self._flags, "snapshot", command, self._file, *flags])
+
+    def restore(self, *flags: str) -> dict[str, str]:
+        """Returns the action and reason by key."""
+        result = self.run("restore-prefix", *flags)
+        assert result.exit_code == 0, (result.output, result.exception)
+        lines = (line.split(maxsplit=2) for line in result.stdout.splitlines()[:-1])
+        return {key: " ".join((action, *reason)) for action, key, *reason in lines}
+
+
+@contextmanager
+def mirroring(
+    source: Copied, target: Copied, log: Path, prefix: str = "", renamed: str | None = None
+) -> Iterator[Callable[[], None]]:
+    """Yields a function that waits until the mirror has caught up."""
+    renamed = prefix if renamed is None else renamed
+    command = [*COMMAND, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints]
+    command += [f"--prefix={prefix}", f"--dest-prefix={renamed}"]
+
+    def caught_up() -> None:
+        token = uuid4().hex.encode()
+        source.etcd.put(f"{prefix}~marker", token)
+
+        def arrived() -> bool:
+            assert process.poll() is None, log.read_text()
+            return (kv := target.etcd.get(f"{renamed}~marker")) and kv.value.endswith(token)
+
+        until(arrived, "the mirror has caught up")
+
+    with log.open("w") as output, subprocess.Popen(command, cwd=ROOT, stderr=output) as process:
+        try:
+            caught_up()
+            yield caught_up
+        finally:
+            process.kill()

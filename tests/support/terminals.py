@@ -44,7 +44,8 @@ class Terminals:
     The default ports in the documentation are mapped to free ports.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, sources: Path | None = None) -> None:
+        """`sources` replaces this checkout's packages."""
         self.directory = directory
         self.members = _free_members(directory)
         defaults = choose_layout(directory, len(self.members), None, lambda _: True).members
@@ -58,12 +59,13 @@ class Terminals:
         self._numbers = itertools.count()
         self.missing: set[str] = set()
         """Missing tools whose commands were skipped."""
-        tools = _command(directory / "bin", preloaded.shell_command())
+        fresh = shlex.join((sys.executable, "-m", "kvstore.cli.main"))
+        tools = _command(directory / "bin", fresh if sources else preloaded.shell_command())
         own = ("KVSTORE_", "ETCDCTL_")
         self.environment = {
             **{name: text for name, text in os.environ.items() if not name.startswith(own)},
             "PATH": f"{tools}:{os.environ['PATH']}",
-            **on_path(),
+            **({"PYTHONPATH": str(sources)} if sources else on_path()),
             "KVSTORE_ENDPOINTS": self.endpoint,
             "KVSTORE_DIAL_TIMEOUT": f"{WAIT_S:.0f}s",
             "KVSTORE_COMMAND_TIMEOUT": f"{WAIT_S:.0f}s",
