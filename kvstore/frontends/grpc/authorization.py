@@ -18,6 +18,8 @@ class AccessRule(Enum):
     OPTIONAL_AUTH = "any caller, but a token must be valid if present"
     AUTHENTICATED = "any authenticated user"
     ADMIN = "administrators, as of the time of the call"
+    ETCD_AUTHENTICATED = "like AUTHENTICATED, but accepts an outdated JWT and an unknown user"
+    ETCD_ADMIN = "like ADMIN, but accepts an outdated JWT"
     CHECKED = "the operation performs its own permission check"
     RECIPE = "like CHECKED, but authentication errors lose their status code"
     FAILOVER = "like CHECKED, but an unknown token makes the client try another member"
@@ -41,15 +43,15 @@ RULES: Final[dict[str, AccessRule]] = {
     ),
     **_service_rules(
         "etcdserverpb.Cluster",
-        admin="MemberRemove MemberUpdate MemberPromote",
+        etcd_admin="MemberRemove MemberUpdate MemberPromote",
         checked="MemberAdd",  # validates the URLs before checking permissions
-        authenticated="MemberList",
+        etcd_authenticated="MemberList",
     ),
     **_service_rules(
         "etcdserverpb.Maintenance",
-        admin="Defragment Hash HashKV Snapshot MoveLeader Downgrade",
+        etcd_admin="Defragment Hash HashKV Snapshot MoveLeader Downgrade",
         checked="Alarm",
-        authenticated="Status",
+        etcd_authenticated="Status",
     ),
     **_service_rules(
         "etcdserverpb.Auth",

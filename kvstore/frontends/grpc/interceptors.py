@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from typing import Final
 
 from kvstore.errors import (
@@ -153,15 +154,22 @@ class Interceptors:
         if rule is AccessRule.OPEN:
             return
         call.principal = await self.authenticator.wait(call)
-        if rule is AccessRule.ADMIN:
+        if rule in (AccessRule.ADMIN, AccessRule.ETCD_ADMIN):
             await self.require_admin(call.principal)
-        elif rule is AccessRule.AUTHENTICATED or (
+        elif rule is AccessRule.ETCD_AUTHENTICATED or (
             rule is AccessRule.OPTIONAL_AUTH and call.principal is not None
         ):
             self.require_user(call.principal)
+        if rule in (AccessRule.ADMIN, AccessRule.AUTHENTICATED):
+            await self._node.users.retry_denied(partial(self.require_valid_user, call.principal))
+
+    async def require_valid_user(self, principal: Principal | None) -> None:
+        """Like `require_user`, but also raises for an outdated JWT or an unknown user."""
+        if (permissions := self._node.users.permissions(principal)) is not None:
+            permissions.require_authenticated()
 
     def require_user(self, principal: Principal | None) -> None:
-        """Raises if the caller is unauthenticated or its credentials are no longer valid."""
+        """Raises if the caller is unauthenticated or its login is no longer valid."""
         if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
             permissions.require_authenticated()
 

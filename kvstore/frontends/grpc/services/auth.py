@@ -189,6 +189,7 @@ class TokenService(GrpcService):
         hash."""
         if not request.name:
             raise ValidationError("the token name is required")
+        await self._interceptors.require_valid_user(call.principal)
         secret = new_secret()
         payload = msgpack.packb([request.name, request.user or request.name, digest_of(secret)])
         await self._node.users.change(AuthChange.TOKEN_CREATE, payload, call.principal)
@@ -197,6 +198,7 @@ class TokenService(GrpcService):
     @rpc("Revoke")
     async def revoke(self, request: tokens_pb2.RevokeTokenRequest, call: Call) -> bytes:
         """Revokes a token."""
+        await self._interceptors.require_valid_user(call.principal)
         await self._node.users.change(
             AuthChange.TOKEN_REVOKE, msgpack.packb(request.name), call.principal
         )

@@ -140,7 +140,7 @@ class RegistryApi(GrpcService):
         names = [entry.name for entry in entries if entry is not None]
         for name in (*names, *named):
             registry.node.users.permit_writing(principal, instance_key(name))
-        self._interceptors.require_user(principal)
+        await self._interceptors.require_valid_user(principal)
 
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Renews instances. Responds by callback, because there can be thousands of heartbeats per

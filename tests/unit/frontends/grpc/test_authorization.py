@@ -184,7 +184,7 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
             return free, free, free
         case AccessRule.OPTIONAL_AUTH:
             return free, free, (16, BAD)
-        case AccessRule.AUTHENTICATED:
+        case AccessRule.AUTHENTICATED | AccessRule.ETCD_AUTHENTICATED:
             return (3, EMPTY), free, (16, BAD)
         case AccessRule.RECIPE:
             return (2, EMPTY), (2, DENIED), (2, BAD)
