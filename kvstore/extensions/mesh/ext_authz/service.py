@@ -68,9 +68,13 @@ class QuotaService:
 
     def _check(self, call: Call) -> UnaryResult:
         """Handles a Check request. Any authenticated user may call it, because the request must
-        include an API key."""
+        include an API key. An outdated JWT is accepted while its user exists, or a change to any
+        user would interrupt the gateways' traffic."""
         if self._authenticator.auth.enabled:
             self._interceptors.require_user(call.principal)
+            permissions = self._authenticator.auth.watch_permissions(call.principal)
+            if permissions is not None and not permissions.valid:
+                raise permissions.error
         if self._components is None:
             return self._load_and_check(call)
         return self._components.authorizer.check(call)

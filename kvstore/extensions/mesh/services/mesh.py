@@ -82,7 +82,7 @@ class MeshApi(GrpcService):
             await load("kvstore.extensions.mesh.services.changes")
             await load("kvstore.extensions.mesh.services.queries")
             self._handlers = self._create_handlers()
-        self._interceptors.require_user(call.principal)
+        await self._interceptors.require_valid_user(call.principal)
         return await self._handlers[name](request, call)
 
     def _create_handlers(self) -> dict[str, RpcHandler]:
