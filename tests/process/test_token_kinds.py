@@ -14,13 +14,14 @@ from tests.support import token_kinds
 TESTS = Path(__file__).parents[1]
 MODULES = {
     "unit/frontends": "cached_responses denied_writes etcd_json new_credentials stalled_renewals",
-    "unit/frontends/consul": "fast_path kv_users session_checks snapshot tokens txn_objects",
-    "unit/frontends/eureka": "logins",
-    "unit/frontends/ext_authz": "limits",
-    "unit/frontends/grpc": "auth authorization endpoint_slices identity mesh registry_users",
-    "unit/frontends/ui": "permissions",
-    "unit/frontends/xds": "service",
-    "process": "access_control client_security logins secrets zookeeper_port",
+    "unit/extensions/consul": "fast_path kv_users session_checks snapshot tokens txn_objects",
+    "unit/extensions/eureka": "logins",
+    "unit/extensions/mesh/ext_authz": "limits",
+    "unit/frontends/grpc": "auth authorization endpoint_slices registry_users",
+    "unit/extensions/mesh/services": "identity mesh",
+    "unit/extensions/ui": "permissions",
+    "unit/extensions/mesh/xds": "service",
+    "process": "client_security logins secrets zookeeper_port",
 }
 
 
