@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore import pb
 from kvstore.base.extension import installed, prefix_flags
+from kvstore.frontends.grpc.authorization import RULES
 from kvstore.model.key_copies import Row
 from kvstore.server.flags import FLAGS
 
@@ -30,13 +31,12 @@ PORT_FLAGS: Final = {each.name for each in FLAGS if each.name.startswith("listen
 ROUTE_SETS: Final = tuple(each.name for each in installed() if each.routes)
 """The extensions that have routes on the member's own HTTP port."""
 RPCS: Final = {
-    f"/{service}/{method}": rule
-    for each in installed()
-    for service, rules in each.rpcs.items()
-    for rule, methods in rules.items()
-    for method in methods.split()
+    path: rule.name.lower()
+    for path, rule in RULES.items()
+    if not path.startswith(("/etcdserverpb.", "/v3", "/grpc."))
 }
-"""The access rule of each RPC of an extension, by path."""
+"""The access rule of each RPC, except those whose rules etcd and gRPC define. The table includes
+`Extension.rpcs`."""
 
 
 def owned_rows(flags: Mapping[str, str] | None = None) -> list[tuple[str, Row]]:

@@ -38,7 +38,9 @@ ANONYMOUS = Credential()
 class Member:
     """A server with a plaintext port for each listener and, given a CA, also a TLS port."""
 
-    def __init__(self, server: Server, ca: CertificateAuthority | None = None, *, shares_port: bool = False) -> None:
+    def __init__(
+        self, server: Server, ca: CertificateAuthority | None = None, *, shares_port: bool = False
+    ) -> None:
         """With `shares_port`, the gRPC port serves HTTP too, as it does by default."""
         self.server = server
         self.ca = ca
@@ -110,7 +112,9 @@ class Member:
 
 
 @contextmanager
-def running(cluster: Cluster, ca: CertificateAuthority | None = None, *, shares_port: bool = False) -> Iterator[list[Member]]:
+def running(
+    cluster: Cluster, ca: CertificateAuthority | None = None, *, shares_port: bool = False
+) -> Iterator[list[Member]]:
     """Starts a cluster with all listeners. No member may log an unhandled exception."""
     members = [Member(server, ca, shares_port=shares_port) for server in cluster.servers]
     with cluster, ExitStack() as stack:

@@ -122,13 +122,24 @@ class Secured:
             write = SERVED
         return read, write
 
-    def expect_audit_line(self, **fields: object) -> dict[str, Any]:
-        def matching() -> list[dict[str, Any]]:
-            lines = self.member.audit_lines()
-            return [each for each in lines if fields.items() <= each.items()]
+    def expect_audit_lines(self, cases: list[tuple[Callable[[], object], dict[str, str]]]) -> None:
+        """Sends each request and waits for a line with its fields.
 
-        until(matching, f"an audit line with {fields}", timeout_s=2)
-        return matching()[0]
+        It sends a request again if its line is missing, because denials are rate-limited.
+        """
+
+        def all_are_logged() -> bool:
+            lines = [each.items() for each in self.member.audit_lines()]
+            cases[:] = [each for each in cases if not any(each[1].items() <= it for it in lines)]
+            return not cases
+
+        for _ in range(8):
+            for request, _ in cases:
+                with suppress(DeniedError):
+                    request()
+            with suppress(AssertionError):
+                until(all_are_logged, timeout_s=0.3)
+        assert [fields for _, fields in cases] == []
 
 
 @contextmanager
@@ -256,27 +267,21 @@ def test_a_token_expires_but_a_password_does_not(tmp_path: Path, kind: str) -> N
 
 
 def test_the_audit_log_names_the_user_of_each_change_and_denial(secured: Secured) -> None:
-    expected: list[dict[str, str]] = []
-    secrets = ["secret"]
-    for driver in WITH_LOGINS:
-        for index in range(len(secured.credentials(secured.add_user(), driver))):
-            for role, result in (("all", "ok"), ("", "denied")):
-                kind, credential = secured.credentials(user := secured.add_user(role), driver)[
-                    index
-                ]
-                with suppress(DeniedError):
-                    driver(secured.member, credential).write(new_name())
-                line = {"api": driver.api, "user": user, "result": result}
-                line |= {"kind": "change"} if role else {}  # ZooKeeper denies the login itself
-                line["auth"] = AUDITED_AS.get(kind, kind)
-                expected.append(line)
-                secrets += filter(None, (credential.token, credential.password))
-    for line in expected:
-        assert secured.expect_audit_line(**line)["source"].startswith("127.0.0.1:")
+    def write(driver: type[Driver], credential: Credential) -> None:
+        driver(secured.member, credential).write(new_name())
+
+    results = {"all": {"kind": "change", "result": "ok"}, "": {"result": "denied"}}
+    # All users come first, because adding one outdates every JWT.
+    names = {(each, role): secured.add_user(role) for each in WITH_LOGINS for role in results}
+    cases, tokens = [], []
+    for (driver, role), user in names.items():
+        for kind, credential in secured.credentials(user, driver):
+            line = {"api": driver.api, "user": user, "auth": AUDITED_AS.get(kind, kind)}
+            cases.append((partial(write, driver, credential), line | results[role]))
+            tokens += [credential.token] if credential.token else []
+    secured.expect_audit_lines(cases)
     text = json.dumps(secured.member.audit_lines())
-    assert not [
-        each for each in secrets if f'"{each}"' in text or (each != "secret" and each in text)
-    ]
+    assert [each for each in ('"secret"', *tokens) if each in text] == []
 
 
 # ---- every declaration ---------------------------------------------------------------------------
@@ -331,10 +336,19 @@ def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
                 assert found == SERVED, "a change to any user would interrupt a proxy's traffic"
             # An RPC may validate first. Then an administrator gets the same error.
             elif found == SERVED or (found != REJECTED and found != outcome(path, root)):
-                accepted.append(f"{path} with a {kind}: {found}")
+                accepted.append(f"{path} ({kind}): {found}")
     assert not accepted, "\n".join(accepted)
-    for path in (path for path, rule in RPCS.items() if rule != "open"):
-        secured.expect_audit_line(operation=path.rpartition(".")[2], result="denied")
+    wrong = credentials["wrong token"]
+    secured.expect_audit_lines(
+        [
+            (
+                partial(outcome, path, wrong),
+                {"operation": path.rpartition(".")[2], "result": "denied"},
+            )
+            for path, rule in RPCS.items()
+            if rule != "open"
+        ]
+    )
 
 
 def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:

@@ -36,6 +36,7 @@ def test_every_route_set_has_a_driver(name: str) -> None:
 def test_audit_rules_can_match(extension: Extension) -> None:
     """A misspelled rule would silently record less than it lists."""
     rules = extension.load(extension.audit_rules)
+    assert {path.split("/")[1] for path in rules.rpcs} <= extension.rpcs.keys()
     assert rules.rpcs.keys() <= RPCS.keys()
     assert not rules.routes or extension.listeners or extension.routes or extension.api_handlers
     for pattern in (*rules.routes, *rules.secret_paths):
