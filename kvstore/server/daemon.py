@@ -3,7 +3,7 @@
 The order matters. Port conflicts are detected before the data directory is touched. A new member
 opens no API until it has caught up for the first time (`readiness`), so no front end needs its own
 check; meanwhile HTTP serves only probes and metrics. The client port opens once there is a leader,
-or after a timeout. HTTP opens next, so that /health and /readyz pass only when the client port is
+or after a timeout. HTTP opens last, so that /health and /readyz pass only when every other port is
 open. The member reports readiness when every API responds. On shutdown the front ends close before
 the member does, and the member transfers leadership.
 """
@@ -256,7 +256,7 @@ class _Server:
             await self._components.enter_async_context(component(context))
         if audit_log := self._api.authenticator.audit_log:
             self._exit_stack.callback(audit_log.close)
-        # Open the client ports: gRPC first, then DNS and HTTP.
+        # Open the client ports: gRPC first and HTTP last.
         self._http = HttpServers(
             config,
             self.node,
@@ -291,8 +291,8 @@ class _Server:
             if self.node.start_revision > 1:
                 ttl_tracker.assume_all(config.dns.settings.ttl_s)
             self._registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
-        self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
         await self._open_registry_apis(registry_sockets)
+        self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
         await readiness.wait_for_learner(self.node)
         await self._http.wait_ready()
         # Exclude the long-lived objects created during startup from garbage collection.

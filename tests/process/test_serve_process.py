@@ -20,7 +20,7 @@ import pytest
 
 from kvstore.client import Client, KvError
 from kvstore.pb import rpc_pb2
-from tests.support.servers import READY, free_ports
+from tests.support.servers import READY, free_ports, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
@@ -81,6 +81,25 @@ def test_server_serves_stops_and_resumes_with_its_data(tmp_path: Path) -> None:
             output, _ = process.communicate(timeout=within_s(15))
         assert process.returncode == 0
         assert json.loads(output.splitlines()[-1])["msg"] == "stopped"
+
+
+def test_the_health_port_opens_after_every_other_port(tmp_path: Path) -> None:
+    """A load balancer sends requests to every port as soon as its probe passes."""
+    ports = dict(zip(("consul", "eureka", "zookeeper", "dns"), free_ports(4), strict=True))
+    flags = [f"--listen-{api}=127.0.0.1:{port}" for api, port in ports.items()]
+
+    def accepts(port: int) -> bool:
+        with socket.socket() as probe:
+            return not probe.connect_ex(("127.0.0.1", port))
+
+    with make_cluster(tmp_path, extra=flags) as cluster:
+        (server,) = cluster.servers
+        server.stop()
+        server.start(wait=False)  # a member without data would answer probes while it catches up
+        while not accepts(server.http_port):
+            assert server.running, server.log()
+            time.sleep(0.002)
+        assert [api for api, port in ports.items() if not accepts(port)] == []
 
 
 def test_shutdown_is_not_delayed_by_backups_in_progress(tmp_path: Path) -> None:
