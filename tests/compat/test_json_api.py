@@ -9,15 +9,13 @@ from __future__ import annotations
 import base64
 import http.client
 import json
-import re
-import subprocess
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
 from tests.support.servers import KVSTORE, Server, make_cluster
-from tests.support.tools import require
+from tests.support.third_party import cached_go_build
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 
@@ -178,17 +176,11 @@ def run_requests(argv: tuple[str, ...], directory: Path) -> list[dict[str, Any]]
         return [send(cluster.servers[0], request) for request in SCRIPT]
 
 
-def version_of(etcd: str) -> tuple[int, ...]:
-    output = subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"etcd Version: (\d+)\.(\d+)", output)
-    assert found, output
-    return int(found[1]), int(found[2])
-
-
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
 def test_json_responses_match_etcd(tmp_path: Path) -> None:
-    etcd = require("etcd")
-    if version_of(etcd) < (3, 6):
-        pytest.skip("etcd before 3.6 uses a different error format")
+    # Debian's etcd is older than 3.6 and uses a different error format.
+    etcd = cached_go_build("etcd", "go.etcd.io/etcd/server/v3")
     theirs = run_requests((etcd,), tmp_path / "etcd")
     ours = run_requests(KVSTORE, tmp_path / "ours")
     unlike = [
