@@ -407,10 +407,9 @@ class ResourceCache:
 
 
 def _has_endpoints(item: CacheEntry, result: BuildResult) -> bool:
-    """Returns whether a result contains addresses and statuses, as endpoints and clusters with
-    inline endpoints do."""
-    kind = item.reference.type
-    return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not result.refers_to)
+    """Returns whether a result contains addresses and statuses. For a service with host names,
+    clusters and proxyless listeners do too."""
+    return item.reference.type is ResourceType.ENDPOINTS or result.basis.endpoints
 
 
 def _move(

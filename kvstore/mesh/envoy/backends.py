@@ -30,7 +30,7 @@ from kvstore.mesh.registry_entries import (
 )
 from kvstore.mesh.slice_endpoints import as_endpoints, slice_labels
 from kvstore.mesh.workloads import identity_of
-from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
+from kvstore.model.instances import Instance, is_routable
 from kvstore.model.names import ServiceName
 
 __all__ = (
@@ -324,20 +324,11 @@ class Outline(NamedTuple):
     ports: tuple[tuple[str, int], ...]
     """The ports as callers address them."""
     in_mesh: bool
-    name: str
-    """Its host name if it needs DNS resolution. Proxyless gRPC routes contain it."""
-    weight: int
-    """Set only for an instance with a host name, like the remaining fields."""
-    health: int
-    stale: bool = False
+    has_address: bool
+    """False if it has a host name, which needs DNS resolution."""
 
 
 def outline_of(instance: Instance) -> Outline:
     """Returns the outline of an instance."""
-    ports = application_ports(instance.ports, instance.metadata)
-    common = tuple(ports.items()), accepts_mutual_tls(instance)
-    if is_address(instance.address):
-        return Outline(*common, "", 0, 0)
-    return Outline(
-        *common, instance.address, instance.weight, EDS_HEALTH[instance.status], instance.stale
-    )
+    ports = tuple(application_ports(instance.ports, instance.metadata).items())
+    return Outline(ports, accepts_mutual_tls(instance), is_address(instance.address))

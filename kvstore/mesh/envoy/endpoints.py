@@ -110,6 +110,7 @@ def assignment(
     name: str, found: Backend, labels: Labels, context: TranslationContext, balance: LocalityBalance
 ) -> bytes:
     """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels."""
+    context.has_endpoints = True
     groups = _Groups(context.client, balance)
     if found.instances:
         _add_instances(groups, found, labels, context)

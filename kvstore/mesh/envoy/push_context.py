@@ -142,6 +142,8 @@ class TranslationContext:
         self._documents: dict[bytes, AnyDocument] = {}
         self._names = False
         self._workloads: set[Workload] = set()
+        self.has_endpoints = False
+        """Whether the addresses and statuses of instances were read."""
         self.routes_of: set[str] = set()
         self.rules_of: set[str] = set()
         """The hosts whose VirtualServices and DestinationRules were looked up. A ServiceEntry
@@ -166,6 +168,7 @@ class TranslationContext:
             frozenset(self.routes_of),
             frozenset(self.rules_of),
             frozenset(self._workloads),
+            self.has_endpoints,
         )
         documents = tuple(self._documents.values())
         return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)

@@ -84,6 +84,8 @@ class Basis(NamedTuple):
     """The same for DestinationRules. ServiceEntries count as both."""
     workloads: frozenset[Workload] = frozenset()
     """The workloads whose PeerAuthentications it depends on."""
+    endpoints: bool = False
+    """Whether it depends on more than the outlines of instances."""
 
     def has(self, service: ServiceName) -> bool:
         """Returns whether the result depends on a service's instances."""

@@ -16,12 +16,14 @@ from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.manifest_parser import read
 from kvstore.mesh.names import DOMAIN, Scope
 from kvstore.mesh.policies import Policies
+from kvstore.model.instances import Instance, Status
 from tests.golden.test_mesh import FILES
-from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
+from tests.support.sample_mesh import SHOP, instance, proxyless_client, services, sidecar
 from tests.unit.frontends.xds.test_invalidation import (
     CALLERS,
     SLICED,
     UPSTREAMS,
+    document,
     documents,
     random_document,
 )
@@ -46,8 +48,11 @@ CLIENTS = [
 class Member:
     """An xDS server and its clients. The test decides when work is done."""
 
-    def __init__(self, resources) -> None:
-        catalog = Mock(services=SHOP, revision=1, vacant=SimpleNamespace(names=(), listeners=[]))
+    def __init__(self, resources, registered=SHOP) -> None:
+        self.registered = dict(registered)
+        vacant = SimpleNamespace(names=(), listeners=[])
+        catalog = Mock(services=self.registered, service=self.registered.get, vacant=vacant)
+        catalog.revision = 1
         users = SimpleNamespace(state=SimpleNamespace(enabled=False))
         self.server = XdsServer("a", catalog, Mock(), Mock(domain=DOMAIN), users, lambda: 0)
         self.server.schedule = lambda: None
@@ -57,6 +62,13 @@ class Member:
     def configure(self, resources) -> None:
         before, self.server._policies = self.server._policies, Policies(resources)
         self.server._adopt(before, self.server._policies)
+
+    def replace(self, old: Instance, new: Instance) -> None:
+        """Changes a registered instance."""
+        instances = self.registered[old.name.of].all
+        self.registered |= services(*(new if each == old else each for each in instances))
+        before, after = (SimpleNamespace(instance=each) for each in (old, new))
+        self.server._catalog_changed([SimpleNamespace(name=old.name, before=before, after=after)])
 
     def connect(self, node, names) -> None:
         writer = SimpleNamespace(wake=lambda: None, peer="", offer=lambda _: False)
@@ -135,3 +147,36 @@ def test_a_long_lived_stream_equals_a_new_one(seed: int) -> None:
         assert all(expected[:-1])
         for held, needed in zip(member.settle(), expected, strict=True):
             assert held == needed
+
+
+def with_clients(resources, registered) -> Member:
+    member = Member(resources, registered)
+    for each in CLIENTS:
+        member.connect(*each)
+    member.settle()
+    return member
+
+
+def test_members_agree_after_changes_to_a_service_with_host_names() -> None:
+    """The routes of proxyless clients list the instances of such a service."""
+    subsets = [{"name": "v1", "labels": {"version": "v1"}}]
+    route = [{"destination": {"host": "payment", "subset": "v1"}}]
+    resources = [
+        document("DestinationRule", "a", {"host": "payment", "subsets": subsets}),
+        document("VirtualService", "a", {"hosts": ["payment"], "http": [{"route": route}]}),
+    ]
+    current = [instance("payment", at, "eu/a", "v1")._replace(reported=Status.UP) for at in (1, 2)]
+    current[0] = current[0]._replace(address="payment.example")
+    member = with_clients(resources, services(*current))
+    for at, change in (
+        (1, {"weight": 7}),
+        (1, {"address": "10.0.0.9"}),
+        (0, {"version": "v2"}),
+        (0, {"version": "v1"}),
+        (0, {"reported": Status.DOWN}),
+        (0, {"address": "10.0.0.8"}),
+    ):
+        before = member.settle()
+        old, current[at] = current[at], current[at]._replace(**change)
+        member.replace(old, current[at])
+        assert before != member.settle() == with_clients(resources, member.registered).settle()
