@@ -125,6 +125,7 @@ class XdsServer:
         """Invalidates resources after instances change. The rebuild is deferred, because the
         catalog calls this during an update."""
         if deltas is None:
+            self._outlines = _Outlines(self._catalog)
             self._translate()  # the catalog has rebuilt its service table
         else:
             names = {delta.name.of for delta in deltas}
