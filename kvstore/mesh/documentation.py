@@ -84,9 +84,9 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 | a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
 
 * A stream stays open if the rule depends on its token or on headers other than `Host`.
-* A change from or to `DISABLE` fails no requests. Sidecars accept both transports until their
-  callers have switched, which delays the new mode by about a second, or by five if a proxy does not
-  respond. `STRICT` then closes the streams and TCP connections that were opened in plaintext.
+* After a change from or to `DISABLE`, sidecars accept both transports for four seconds, and callers
+  switch after two. No request fails unless a member or proxy lags by more than two seconds.
+  `STRICT` then closes the streams and TCP connections that were opened in plaintext.
 * A change that replaces a listener's settings, such as a mode or a TCP port's rules, drains its
   connections. An HTTP connection serves one more request with the old settings. WebSockets,
   streams, downloads and TCP connections continue for up to a day, or ten minutes at a gateway.

@@ -74,6 +74,7 @@ CALLER = (
     "echo $PAYMENT_ADDRESS $PAYMENT_SERVICE_PORT_TCP $PAYMENT_SERVICE_PORT_GRPC; exec sleep 999"
 )
 TRANSPORTS = {"DISABLE": "plaintext", "PERMISSIVE": "mutual TLS", "STRICT": "mutual TLS"}
+SUCCESSES = ("200 plaintext", "200 mutual TLS", ": echo")
 Address = tuple[str, int]
 
 
@@ -84,6 +85,7 @@ class Mesh:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         cluster = make_cluster(directory, size=2, extra=cluster_with_ca(directory).servers[0].extra)
         first, second = (each.endpoint for each in stack.enter_context(cluster).servers)
+        self.callers_member = second
         self._client = stack.enter_context(Client(cluster.endpoints))
         http, tcp, rpc, own = map(str, free_ports(4))
         ports = (f"--port=http={http}", f"--port=tcp={tcp}", f"--port=grpc={rpc}")
@@ -220,9 +222,30 @@ def test_no_request_fails(site: Mesh, for_namespace: bool) -> None:
             late = burst(site)
         results.update({f"HTTP: {result}": count for result, count in late.items()})
         for result, count in results.items():
-            if not result.endswith(("200 plaintext", "200 mutual TLS", ": echo")):
+            if not result.endswith(SUCCESSES):
                 failed[f"{before} to {mode}, {result}"] = count
     assert failed == {}
+
+
+def test_an_unresponsive_proxy_fails_no_requests_of_others(site: Mesh) -> None:
+    from envoy.service.discovery.v3.ads_pb2_grpc import AggregatedDiscoveryServiceStub
+    from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
+
+    from kvstore.mesh.envoy.resources import ResourceType
+
+    site.apply("DISABLE")
+    site.wait_for("DISABLE")
+    requests: SimpleQueue[DeltaDiscoveryRequest | None] = SimpleQueue()
+    requests.put(DeltaDiscoveryRequest(type_url=ResourceType.CLUSTER, node={"id": "shop/cart/1"}))
+    with grpc.insecure_channel(site.callers_member) as channel, ExitStack() as stack:
+        stack.callback(requests.put, None)
+        stub = AggregatedDiscoveryServiceStub(channel)
+        responses = stub.DeltaAggregatedResources(iter(requests.get, None))
+        next(responses)  # and never acknowledge it
+        with steady_traffic(site) as results:
+            site.apply("STRICT")
+            site.wait_for("STRICT")
+    assert {each: count for each, count in results.items() if not each.endswith(SUCCESSES)} == {}
 
 
 DOWNLOAD_BYTES = 12 * 2**20

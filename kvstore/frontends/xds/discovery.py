@@ -74,7 +74,7 @@ class XdsServer:
         """Clients that must resubscribe because a configuration change may have altered resource
         sharing. None means all of the client's resources."""
         self._outlines = _Outlines(catalog)
-        self._rollout = MtlsRollout(self._reload_config, self._is_acknowledged)
+        self._rollout = MtlsRollout(self._reload_config)
         catalog.subscribe(self._catalog_changed)
         catalog.vacant.listeners.append(self._vacant_changed)
         config.subscribe(self._reload_config)
@@ -221,12 +221,6 @@ class XdsServer:
             self.schedule()
 
     # ---- acknowledgments -----------------------------------------------------------------------
-
-    def _is_acknowledged(self) -> bool:
-        """Returns whether all clients have responded to everything that there is to send."""
-        states = (state for each in self._streams for state in each.session.states.values())
-        is_building = self._reading or self._outdated or not self.cache.is_idle
-        return not (is_building or any(each.due or each.in_flight for each in states))
 
     def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
         """Returns the clients that receive a service's endpoints."""

@@ -14,8 +14,6 @@ __all__ = (
     "RESPONSE_BYTES_MAX",
     "NOTIFY_BATCH_SIZE",
     "BURST_WORK_S",
-    "STAGE_ACK_S",
-    "STAGE_POLL_S",
     "STAGE_S",
     "WORK_S",
 )
@@ -47,8 +45,5 @@ BURST_CONNECTIONS: Final = 20
 BURST_GAP_S: Final = 0.05
 """This many connections, each within `BURST_GAP_S` of the last, constitute a burst."""
 
-STAGE_ACK_S: Final = 2.0
-"""Maximum wait for this member's clients to acknowledge a stage of a mutual TLS rollout."""
-STAGE_POLL_S: Final = 0.05
-STAGE_S: Final = 0.5
-"""The further duration of a stage, for the clients of other members and for requests in flight."""
+STAGE_S: Final = 2.0
+"""Duration of a stage of a mutual TLS rollout, which is how far a member or proxy may lag."""

@@ -8,15 +8,17 @@ switch transports, and a server must accept both until all have switched:
 2. Callers switch.
 3. Servers apply the new mode.
 
-Each member runs the stages for its own clients. Other resources are never held back.
+Members do not coordinate. They stay in step because a stage starts a fixed time after its change,
+regardless of earlier changes and of any client's responses. Other resources are never held back.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 
-from kvstore.frontends.xds.limits import STAGE_ACK_S, STAGE_POLL_S, STAGE_S
+from kvstore.frontends.xds.limits import STAGE_S
 from kvstore.mesh.access import PeerAuthentication
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
@@ -27,48 +29,33 @@ __all__ = ("MtlsRollout",)
 class MtlsRollout:
     """Derives the policies to serve from the stored ones."""
 
-    def __init__(self, on_stage: Callable[[], None], is_acknowledged: Callable[[], bool]) -> None:
-        """`on_stage` is called when `staged` has a new result. `is_acknowledged` returns whether
-        this member's clients have the latest one."""
+    def __init__(self, on_stage: Callable[[], None]) -> None:
+        """`on_stage` is called when `staged` has a new result."""
         self._on_stage = on_stage
-        self._is_acknowledged = is_acknowledged
         self._newest: Policies | None = None
-        self._active: tuple[Policies, ...] = ()
-        """The two versions that proxies may have during a rollout. Callers are sent the first."""
-        self._task: asyncio.Task[None] | None = None
+        self._sent: deque[Policies] = deque()
+        """The versions that were replaced less than one stage ago. Callers are sent the first."""
+        self._accepted: deque[Policies] = deque()
+        """The versions that were replaced less than two stages ago, which callers may still use."""
 
     async def staged(self, stored: Policies) -> Policies:
         """Returns the policies for the current stage, which are `stored` unless a rollout is in
         progress."""
         before, self._newest = self._newest, stored
-        if before and not self._active and _needs_stages(before, stored):
-            self._active = before, stored
-            self._task = asyncio.create_task(self._run(), name="mutual TLS rollout")
-        if not self._active:
+        if before and _needs_stages(before, stored):
+            for stages, versions in enumerate((self._sent, self._accepted), 1):
+                versions.append(before)
+                asyncio.get_running_loop().call_later(stages * STAGE_S, self._expire, versions)
+        if not self._accepted:
             return stored
         others = [it for it in stored.documents if not isinstance(it.spec, PeerAuthentication)]
-        documents = (*others, *self._active[0].peer_authentications)
+        documents = (*others, *(self._sent[0] if self._sent else stored).peer_authentications)
         scope = Scope(domain=stored.domain)
-        return await asyncio.to_thread(Policies, documents, scope, (*self._active, stored))
+        return await asyncio.to_thread(Policies, documents, scope, (*self._accepted, stored))
 
-    async def _run(self) -> None:
-        while self._active:
-            old, new = self._active
-            await self._wait()
-            self._active = new, old
-            self._on_stage()
-            await self._wait()
-            # A change that has arrived in the meantime gets its own rollout.
-            assert self._newest is not None
-            self._active = (new, self._newest) if _needs_stages(new, self._newest) else ()
-            self._on_stage()
-
-    async def _wait(self) -> None:
-        for _ in range(round(STAGE_ACK_S / STAGE_POLL_S)):
-            await asyncio.sleep(STAGE_POLL_S)
-            if self._is_acknowledged():
-                break
-        await asyncio.sleep(STAGE_S)
+    def _expire(self, versions: deque[Policies]) -> None:
+        versions.popleft()
+        self._on_stage()
 
 
 def _needs_stages(before: Policies, after: Policies) -> bool:

@@ -12,6 +12,7 @@ from http.client import HTTPResponse
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from kvstore.agent.envoy.process import DRAIN_FLAGS
 from kvstore.client import Client, mesh
@@ -122,9 +123,10 @@ class Testbed:
     def configure(self, resources: Sequence[Resource]) -> None:
         """Replaces the generated resources, and returns once every Envoy enforces the new ones."""
         self._disconnect()
-        self._delete(self._applied)
-        self._applied = ()
-        self.change(resources)
+        with patch("kvstore.frontends.xds.mtls_rollout.STAGE_S", 0):  # there is no traffic
+            self._delete(self._applied)
+            self._applied = ()
+            self.change(resources)
 
     def change(self, resources: Sequence[Resource]) -> None:
         """Like `configure`, but writes only the difference and keeps all connections open."""

@@ -57,13 +57,13 @@ def transports(served: Policies) -> str:
     return f"{sent} to {'both' if len(chains) > 1 else chains[0]}"
 
 
-def observe(*versions: Policies, is_acknowledged: bool = True) -> list[tuple[str, float]]:
+def observe(*versions: Policies) -> list[tuple[str, float]]:
     """Stores one version per tick. Returns each state, with its start after the first change."""
 
     async def main() -> list[str]:
-        rollout = MtlsRollout(lambda: None, lambda: is_acknowledged)
+        rollout = MtlsRollout(lambda: None)
         states = []
-        for tick in range(70):
+        for tick in range(len(versions) + 45):
             states.append(transports(await rollout.staged(versions[min(tick, len(versions) - 1)])))
             await asyncio.sleep(TICK_S)
         assert await rollout.staged(versions[-1]) is versions[-1]
@@ -94,19 +94,22 @@ def test_servers_always_accept_what_callers_send(modes: str, states: list[str]) 
     assert [state for state, _ in observe(*map(policies, modes.split()))] == states
 
 
-@pytest.mark.parametrize(("is_acknowledged", "earliest_s"), [(True, 1.0), (False, 4.9)])
-def test_strict_is_delayed_by_a_limited_time(is_acknowledged: bool, earliest_s: float) -> None:
-    *_, (_, at_s) = observe(
-        policies("DISABLE"), policies("STRICT"), is_acknowledged=is_acknowledged
-    )
-    assert earliest_s <= at_s <= earliest_s + 0.4
+def test_stages_take_two_seconds() -> None:
+    starts = [at_s for _, at_s in observe(policies("DISABLE"), policies("STRICT"))]
+    assert starts == pytest.approx([0, 2, 4], abs=1.5 * TICK_S)
+
+
+def test_a_member_that_skips_a_version_stays_in_step() -> None:
+    first, second = policies("DISABLE"), policies("DISABLE", "STRICT")
+    last = policies("STRICT", "STRICT")
+    assert observe(first, second, last) == observe(first, first, last)
 
 
 def test_further_changes_do_not_postpone_strict() -> None:
     churn = [policies("STRICT", cart) for cart in ("DISABLE", "STRICT") * 20]
     *_, (state, at_s) = observe(policies("DISABLE"), *churn)
     assert state == "mutual-tls to mutual-tls"
-    assert at_s < 1.5
+    assert at_s < 4.2
 
 
 @pytest.mark.parametrize("cart", ["PERMISSIVE", "DISABLE"])
@@ -117,7 +120,7 @@ def test_permissive_becomes_strict_at_once(cart: str) -> None:
 
 def test_other_policies_are_not_held_back() -> None:
     async def main() -> None:
-        rollout = MtlsRollout(lambda: None, lambda: False)
+        rollout = MtlsRollout(lambda: None)
         await rollout.staged(policies("DISABLE"))
         denial = document("ap", "action: DENY\nrules: [{}]")
         served = await rollout.staged(Policies([*policies("STRICT").documents, denial]))
