@@ -6,7 +6,8 @@ take seconds with thousands of clients.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvstore.frontends.xds.cache import CacheEntry, ResourceCache
@@ -41,10 +42,9 @@ class ChangeScope(NamedTuple):
     """Hosts that gained or lost a resource, which may alter how clients share their cache
     entries."""
     access: bool
-    """Whether authorization or request authentication policies changed, or the stage of a mutual
-    TLS rollout."""
+    """Whether authorization or request authentication policies changed."""
     peer_authentications: Sequence[Document[PeerAuthentication]] = ()
-    """The old and new versions of those that changed."""
+    """The old and new versions of those that changed or are being rolled out."""
     disables_mutual_tls: bool = False
     """Whether any policy disables mutual TLS, before or after the change."""
     aliases: frozenset[str] = frozenset()
@@ -95,8 +95,8 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     new = {each.key: each for each in after.documents}
     touched: dict[type, set[str]] = {VirtualService: set(), DestinationRule: set()}
     regrouped: set[str] = set()
-    access = bool(before.mtls_versions or after.mtls_versions)
-    peers: list[Document[PeerAuthentication]] = []
+    access = False
+    peers = [*_rolled_out(before), *_rolled_out(after)]
     entries: list[Document[ServiceEntry]] = []
     for key in old.keys() | new.keys():
         was, now = old.get(key), new.get(key)
@@ -128,6 +128,14 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     routes, rules = (hosts | each for each in touched.values())
     disables = before.disables_mutual_tls or after.disables_mutual_tls
     return ChangeScope(routes, rules, hosts | regrouped, access, peers, disables, aliases)
+
+
+def _rolled_out(policies: Policies) -> Iterator[Document[PeerAuthentication]]:
+    """Yields the PeerAuthentications that differ between the versions of a mutual TLS rollout."""
+    for versions in pairwise(policies.mtls_versions):
+        # An unchanged resource is the same object in both.
+        old, new = ({id(it): it for it in each.peer_authentications} for each in versions)
+        yield from (old.get(key) or new[key] for key in old.keys() ^ new.keys())
 
 
 def _names_of(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -89,7 +90,7 @@ def check_change(before, after, client, on_demand=()) -> tuple[int, list[Referen
     Returns the number of resources and those that were rebuilt, or None if the change invalidates
     everything.
     """
-    old, new = Policies(before), Policies(after)
+    old, new = (it if isinstance(it, Policies) else Policies(it) for it in (before, after))
     touched = scope_of_change(old, new)
     if touched is None:
         return None
@@ -221,6 +222,17 @@ def test_only_affected_resources_are_rebuilt(added, expected) -> None:
         _, rebuilt = check_change([], [added], client)
         assert bool(rebuilt) == (name in expected)
         assert all(expected[name] in each.name for each in rebuilt), rebuilt
+
+
+@pytest.mark.parametrize("app", ["payment", "cart"])
+@pytest.mark.parametrize("modes", [("DISABLE", "STRICT"), ("STRICT", "DISABLE")])
+def test_a_rollout_rebuilds_only_the_sidecars_that_it_selects(app: str, modes) -> None:
+    kept = peer_authentication("kept", "STRICT")
+    versions = old, new = [Policies([kept, peer_authentication("a", it, app)]) for it in modes]
+    stages = (Policies(each.documents, mtls_versions=versions) for each in versions)
+    for before, after in pairwise((old, *stages, new)):
+        _, rebuilt = check_change(before, after, CLIENTS["payment"])
+        assert any(each.name.startswith("inbound|") for each in rebuilt) == (app == "payment")
 
 
 def test_an_entry_that_is_not_built_yet_is_regrouped() -> None:
