@@ -85,8 +85,12 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 
 * A stream stays open if the rule depends on its token or on headers other than `Host`.
 * After a change from or to `DISABLE`, sidecars accept both transports for four seconds, and callers
-  switch after two. No request fails unless a member or proxy lags by more than two seconds.
-  `STRICT` then closes the streams and TCP connections that were opened in plaintext.
+  switch after two. `STRICT` then closes the streams and TCP connections that were opened in
+  plaintext. No request to a sidecar fails, unless a member starts serving proxies during the change
+  or a member or proxy lags by more than two seconds. A proxyless gRPC server accepts only one
+  transport, so calls can fail while it switches.
+* An AuthorizationPolicy does not wait for that switch, and plaintext callers have no identity. Turn
+  on mutual TLS before you apply rules on `principals` or `namespaces`.
 * A change that replaces a listener's settings, such as a mode or a TCP port's rules, drains its
   connections. An HTTP connection serves one more request with the old settings. WebSockets,
   streams, downloads and TCP connections continue for up to a day, or ten minutes at a gateway.
