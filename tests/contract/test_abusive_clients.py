@@ -213,9 +213,12 @@ async def send(port: int, request: RawRequest) -> None:
 
 
 REQUESTS = dict(abusive_requests())
+SLOW = ("scattered values", "numbers")
 
 
-@pytest.mark.parametrize("name", REQUESTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(each, marks=[pytest.mark.slow] * (each in SLOW)) for each in REQUESTS]
+)
 def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) -> None:
     async def everywhere() -> None:
         senders = [

@@ -10,7 +10,7 @@ import http.client
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count
@@ -25,7 +25,7 @@ import pytest
 from kvstore.errors import LEADER_CHANGED
 from kvstore.pb import registry_pb2, rpc_pb2
 from tests.contract.declarations import DNS
-from tests.contract.drivers import DRIVERS, Driver, new_name
+from tests.contract.drivers import DRIVERS, ONE_PER_API, Driver, new_name
 from tests.contract.members import TIMEOUT_S, Member, running
 from tests.support import zookeeper_frames as zk
 from tests.support.raw_zookeeper import RawZooKeeper
@@ -45,10 +45,10 @@ class Application:
     """Writes records with every driver, and keeps one object of each API alive. Each `use_*` method
     creates its objects on first use, and then sends one round of requests to the current member."""
 
-    def __init__(self, driver_interval_s: float) -> None:
+    def __init__(self, drivers: Sequence[type[Driver]], interval_s: float) -> None:
         self.rounds: Counter[str] = Counter()
-        self.written: dict[type[Driver], list[str]] = {each: [] for each in DRIVERS}
-        self._driver_interval_s = driver_interval_s
+        self.written: dict[type[Driver], list[str]] = {each: [] for each in drivers}
+        self._interval_s = interval_s
         self._numbers = count(1)
         self._lease = 0
         self._session = ""
@@ -61,12 +61,12 @@ class Application:
         server = member.server
         self._server, self._ports = server, member.ports
         uses = {name: getattr(self, name) for name in dir(self) if name.startswith("use_")}
-        uses |= {each.__name__: partial(self._drive, each(member)) for each in DRIVERS}
+        uses |= {each.__name__: partial(self._drive, each(member)) for each in self.written}
         over = threading.Event()
         failures: list[str] = []
 
         def repeat(name: str) -> None:
-            while not over.wait(0.01 if name.startswith("use_") else self._driver_interval_s):
+            while not over.wait(self._interval_s * (1 if name.startswith("use_") else 5)):
                 try:
                     uses[name]()
                 except Exception as error:
@@ -227,13 +227,15 @@ def transfer_leadership(leader: Member, successor: Member) -> None:
 
 
 @pytest.mark.parametrize(
-    ("restarts", "driver_interval_s"), [(3, 0.2), pytest.param(30, 0.02, marks=pytest.mark.slow)]
+    ("restarts", "drivers", "interval_s"),
+    [(3, ONE_PER_API, 0.04), pytest.param(30, DRIVERS, 0.01, marks=pytest.mark.slow)],
+    ids=["short", "long"],
 )
 def test_no_request_fails_and_nothing_is_lost(
-    tmp_path: Path, restarts: int, driver_interval_s: float
+    tmp_path: Path, restarts: int, drivers: Sequence[type[Driver]], interval_s: float
 ) -> None:
     cluster = make_cluster(tmp_path, size=3, extra=(f"--election-timeout={1000 * ELECTION_S}",))
-    application = Application(driver_interval_s)
+    application = Application(drivers, interval_s)
     with running(cluster, shares_port=True) as members:
         for number in range(restarts):
             leader = members[cluster.servers.index(leader_of(cluster))]
