@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from kvstore.extensions.consul.model.services import (
-    KEY,
+from kvstore.model.instances import (
+    CONSUL_KEY,
     MAINTENANCE_FIELDS,
+    REGISTERED,
+    Instance,
+    Reason,
+    Status,
     consul_data,
     is_agent_managed,
 )
-from kvstore.model.instances import REGISTERED, Instance, Reason, Status
 
 
 def after_register(requested: Instance, before: Instance | None, now_ms: int) -> Instance:
@@ -32,7 +35,7 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
         stored = consul_data(before)
         kept = {name: stored[name] for name in MAINTENANCE_FIELDS if name in stored}
         data = {**consul_data(requested), **kept}
-        requested = requested._replace(extra={**requested.extra, KEY: data})
+        requested = requested._replace(extra={**requested.extra, CONSUL_KEY: data})
     # Results of server-side checks are retained while the checks are unchanged. Other results
     # become obsolete when the reported status changes. Results included in the registration replace
     # both.

@@ -33,14 +33,13 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.listeners import outgoing_connection_limit
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul.model.services import consul_data
 from kvstore.model.checks.limits import CONCURRENCY
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, distinct, explicit_address
 from kvstore.model.checks.target_policy import Network, TargetPolicy, is_loopback
 from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ThresholdState
-from kvstore.model.instances import Instance, Status, results_of
+from kvstore.model.instances import Instance, Status, consul_data, results_of
 from kvstore.model.names import (
     CHECKERS_PREFIX,
     EXTENDED_CHECKERS_PREFIX,

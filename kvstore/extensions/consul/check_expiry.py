@@ -32,13 +32,12 @@ from kvstore.extensions.consul.check_states import (
     definitions_of,
     heartbeat_check,
 )
-from kvstore.extensions.consul.model.services import node_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import InstanceName, ValidationError
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry

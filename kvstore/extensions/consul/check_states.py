@@ -27,18 +27,20 @@ from kvstore.extensions.consul.check_definitions import (
     CheckRequest,
     registry_check_name,
 )
-from kvstore.extensions.consul.model.services import (
-    KEY,
-    MAINTENANCE_FIELDS,
-    consul_data,
-    is_agent_managed,
-    service_id_of,
-    service_name_of,
-    status_of,
-)
+from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.instances import Instance, Reason, Status, ValidationError, consul_status
+from kvstore.model.instances import (
+    CONSUL_KEY,
+    MAINTENANCE_FIELDS,
+    Instance,
+    Reason,
+    Status,
+    ValidationError,
+    consul_data,
+    consul_status,
+    is_agent_managed,
+)
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
 from kvstore.model.times import milliseconds, rfc3339
 
@@ -249,7 +251,7 @@ def with_checks(
         extra.update((name, stored[name]) for name in MAINTENANCE_FIELDS if name in stored)
     return _with_ttl_and_status(
         requested._replace(
-            extra={**requested.extra, KEY: extra},
+            extra={**requested.extra, CONSUL_KEY: extra},
             checks=tuple(probes.values()),
             # Empty results clear the stored ones.
             check={"results": results} if results or (before and before.check) else None,
@@ -323,7 +325,7 @@ def without_check(instance: Instance, check_id: str) -> Instance:
     extra = {**consul_data(instance), "checks": [each.to_json() for each in definitions]}
     return _with_ttl_and_status(
         instance._replace(
-            extra={**instance.extra, KEY: extra},
+            extra={**instance.extra, CONSUL_KEY: extra},
             checks=tuple(check for check in instance.checks if check.title != title),
             check={"results": results},
         ),
@@ -404,13 +406,13 @@ def with_maintenance(
     if reason is None:
         if instance.override not in _MAINTENANCE_STATUSES and "of_node" in consul_data(instance):
             # An operator replaced the override. A later one must not be taken for the node's.
-            extra = {**instance.extra, KEY: stored}
+            extra = {**instance.extra, CONSUL_KEY: stored}
             return instance.changed(instance.reason, now_ms, extra=extra)
         if instance.override not in _MAINTENANCE_STATUSES or (
             of_node and not in_node_maintenance(instance)
         ):
             return instance
-        extra = {**instance.extra, KEY: stored} if stored else _without_key(instance.extra)
+        extra = {**instance.extra, CONSUL_KEY: stored} if stored else _without_key(instance.extra)
         return instance.changed(Reason("released"), now_ms, override=None, extra=extra)
     if of_node and instance.override is not None and not in_node_maintenance(instance):
         return instance
@@ -423,7 +425,7 @@ def with_maintenance(
         Reason("overridden", reason[:REASON_CHARS_MAX]),
         now_ms,
         override=Status.OUT_OF_SERVICE,
-        extra={**instance.extra, KEY: stored},
+        extra={**instance.extra, CONSUL_KEY: stored},
     )
 
 
@@ -444,7 +446,7 @@ def in_node_maintenance(instance: Instance) -> bool:
 
 
 def _without_key(extra: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in extra.items() if name != KEY}
+    return {name: value for name, value in extra.items() if name != CONSUL_KEY}
 
 
 # ---- check output -------------------------------------------------------------------------------

@@ -24,9 +24,8 @@ from kvstore.extensions.consul.model.keys import (
     note_of,
 )
 from kvstore.extensions.consul.model.prepared_queries import stored_query
-from kvstore.extensions.consul.model.services import node_of
 from kvstore.extensions.consul.nodes import ALIVE
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, node_of
 from kvstore.model.key_copies import (
     AS_IS,
     Copy,

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.change_index import Topic
 from kvstore.extensions.consul.filtering import Predicate
-from kvstore.extensions.consul.model.services import node_of, service_id_of
+from kvstore.extensions.consul.model.services import service_id_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, json_body
@@ -38,6 +38,7 @@ from kvstore.extensions.consul.view import (
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
+from kvstore.model.instances import node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read

@@ -33,13 +33,13 @@ from kvstore.extensions.consul.check_states import (
     with_maintenance,
     without_check,
 )
-from kvstore.extensions.consul.model.services import consul_data, node_of, service_id_of
+from kvstore.extensions.consul.model.services import service_id_of
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.nodes import MAINTENANCE, ConsulNode
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
-from kvstore.model.instances import Instance, check
+from kvstore.model.instances import Instance, check, consul_data, node_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key

@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.filtering import Predicate
-from kvstore.extensions.consul.model.services import node_of, service_id_of, service_of
+from kvstore.extensions.consul.model.services import service_id_of, service_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.response import bytes_of, json_text
 from kvstore.extensions.consul.rows import health_row, service_row
 from kvstore.extensions.consul.view import ConsulView
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.catalog import Catalog, CatalogEntry

@@ -21,7 +21,6 @@ from kvstore.extensions.consul.check_states import (
 )
 from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
 from kvstore.extensions.consul.model.prepared_queries import stored_query
-from kvstore.extensions.consul.model.services import node_of
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.snapshot_state import (
@@ -35,7 +34,7 @@ from kvstore.extensions.consul.storage import unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, Reason, encode
+from kvstore.model.instances import Instance, Reason, encode, node_of
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import ValidationError, instance_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest

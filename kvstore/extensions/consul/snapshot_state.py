@@ -19,11 +19,10 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
 )
 from kvstore.extensions.consul.model.prepared_queries import stored_query
-from kvstore.extensions.consul.model.services import AGENT_MANAGED, consul_data
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, decode
+from kvstore.model.instances import AGENT_MANAGED, Instance, consul_data, decode
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     NODES_PREFIX,

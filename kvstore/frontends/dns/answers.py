@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
-from kvstore.extensions.consul.model.services import consul_data, node_address_of, node_of
 from kvstore.frontends.dns import records
 from kvstore.frontends.dns.consul_fields import (
     inherits_address,
@@ -62,7 +61,7 @@ from kvstore.frontends.dns.names import (
 from kvstore.frontends.dns.records import Record
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
-from kvstore.model.instances import Instance, Status
+from kvstore.model.instances import Instance, Status, consul_data, node_address_of, node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import routable
 from kvstore.registry.catalog import CatalogEntry

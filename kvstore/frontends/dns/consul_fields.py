@@ -7,10 +7,9 @@ from typing import Any, Final
 
 from dns.rdatatype import RdataType
 
-from kvstore.extensions.consul.model.services import consul_data, node_of
 from kvstore.frontends.dns.limits import NAME_BYTES_MAX
 from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire, packed_address
-from kvstore.model.instances import Instance, Status, consul_status
+from kvstore.model.instances import Instance, Status, consul_data, consul_status, node_of
 from kvstore.model.limits import WEIGHT_MAX
 
 _ADDRESS_TAGS: Final[Mapping[int, str]] = {RdataType.A: "lan_ipv4", RdataType.AAAA: "lan_ipv6"}

@@ -21,10 +21,11 @@ from kvstore.extensions.consul.check_definitions import (
     registry_check_name,
 )
 from kvstore.extensions.consul.config_files.files import Definition, Definitions, objects_of
-from kvstore.extensions.consul.model.services import AGENT_MANAGED, KEY, consul_data, instance_of
+from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.spec import CommandProbe, validate
+from kvstore.model.instances import AGENT_MANAGED, CONSUL_KEY, consul_data
 from kvstore.model.instances import check as check_instance
 
 _SCRIPT_TIMEOUT_S: Final = 30.0
@@ -194,7 +195,7 @@ def _service_config(
     data = {**consul_data(instance), AGENT_MANAGED: True}
     if requests:
         data["checks"] = [each.definition.to_json() for each in requests]
-    check_instance(instance._replace(extra={KEY: data}))
+    check_instance(instance._replace(extra={CONSUL_KEY: data}))
     return ServiceConfig(
         service=instance.service,
         id=instance.id,
@@ -211,5 +212,5 @@ def _service_config(
             registry_check_name(each.definition.id) for each in requests if not each.probe
         ),
         down_until_passing=True,
-        extra={KEY: data},
+        extra={CONSUL_KEY: data},
     )

@@ -15,8 +15,8 @@ from kvstore.extensions.consul.model.prepared_queries import (
     failover_order,
     ttl_s_of,
 )
-from kvstore.extensions.consul.model.services import consul_data, node_of, service_of
-from kvstore.model.instances import Instance, consul_status
+from kvstore.extensions.consul.model.services import service_of
+from kvstore.model.instances import Instance, consul_data, consul_status, node_of
 
 NODE_META: Final = "node_meta"
 """The key in a remote instance's `extra` that holds the metadata of its node."""

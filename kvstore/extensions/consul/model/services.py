@@ -28,17 +28,11 @@ from typing import Any, Final, TypeVar
 from kvstore.model import limits
 from kvstore.model.checks.addresses import is_ip
 from kvstore.model.foreign_names import id_of, label_of
-from kvstore.model.instances import Instance, Status
+from kvstore.model.instances import CONSUL_KEY, Instance, Status, consul_data, consul_string
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 
 T = TypeVar("T")
 
-KEY: Final = "consul"
-"""Key of the Consul-specific data in an instance's `extra`."""
-AGENT_MANAGED: Final = "agent"
-"""Key in that data that marks a service from a definition file, whose heartbeats an agent sends."""
-MAINTENANCE_FIELDS: Final = ("maintenance", "of_node")
-"""Keys in that data that are stored while the instance is in maintenance mode."""
 _VERBATIM_FIELDS: Final = (
     "Kind",
     "TaggedAddresses",
@@ -106,7 +100,7 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
         weight=passing,
         tags=tuple(tags_taken),
         metadata=meta_taken,
-        extra={KEY: data},
+        extra={CONSUL_KEY: data},
     )
 
 
@@ -147,44 +141,19 @@ def tags_of(instance: Instance) -> list[str]:
     return tags if isinstance(tags, list) and _are_strings(tags) else list(instance.tags)
 
 
-def consul_data(instance: Instance) -> Mapping[str, Any]:
-    """Returns the instance's Consul-specific data. The content is untrusted."""
-    data = instance.extra.get(KEY)
-    return data if isinstance(data, dict) else {}
-
-
 def instance_id(node: str, service_id: str) -> str:
     """Returns the registry ID of a service on a node."""
     return id_of(f"{node}:{service_id}")
 
 
-def is_agent_managed(instance: Instance) -> bool:
-    """Returns whether `kvstore agent run` registered the service from a definition file."""
-    return bool(consul_data(instance).get(AGENT_MANAGED))
-
-
-def node_of(instance: Instance) -> str:
-    """Returns the name of the instance's node."""
-    return _stored_string(instance, "node") or instance.address
-
-
-def node_address_of(instance: Instance) -> str:
-    """Returns the address of the instance's node, as recorded in the instance."""
-    data = consul_data(instance)
-    if data.get("own") is False:
-        return instance.address
-    node = node_of(instance)
-    return _stored_string(instance, "at") or (node if is_ip(node) else instance.address)
-
-
 def service_id_of(instance: Instance) -> str:
     """Returns the Consul service ID."""
-    return _stored_string(instance, "id") or instance.id
+    return consul_string(instance, "id") or instance.id
 
 
 def service_name_of(instance: Instance) -> str:
     """Returns the service name as it was registered."""
-    return _stored_string(instance, "name") or instance.service
+    return consul_string(instance, "name") or instance.service
 
 
 def status_of(checks: Iterable[str]) -> Status:
@@ -251,11 +220,6 @@ def _ports(service: Mapping[str, Any]) -> dict[str, int]:
     for name, number in numbers.items():
         ports.setdefault(label_of(name), number)
     return ports
-
-
-def _stored_string(instance: Instance, field: str) -> str:
-    text = consul_data(instance).get(field)
-    return text if isinstance(text, str) else ""
 
 
 def _short(text: Any) -> str:

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul.model import services as consul
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.delayed_calls import await_handler
@@ -21,7 +20,7 @@ from kvstore.frontends.grpc.services.registry_permissions import (
     watch_range,
 )
 from kvstore.model.checks.addresses import BadAddressError, split_address
-from kvstore.model.instances import ValidationError
+from kvstore.model.instances import CONSUL_KEY, ValidationError
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     InstanceName,
@@ -122,7 +121,7 @@ class RegistryApi(GrpcService):
         done = await self._registry.register(
             instance,
             persistent=request.instance.lasting,
-            portless=consul.KEY in instance.extra,  # Consul services need no port
+            portless=CONSUL_KEY in instance.extra,  # Consul services need no port
             owner=_owner(request),
         )
         # The encoded instance is cached and reused for watchers and later responses.
