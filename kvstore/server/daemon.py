@@ -32,7 +32,7 @@ from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
 from kvstore.security.signed_tokens import BadKeyError, signed_tokens
-from kvstore.server import readiness
+from kvstore.server import startup as readiness
 from kvstore.server.binding import bind_all, socket_address
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig

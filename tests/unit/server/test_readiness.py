@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from kvstore.base.metrics import Metrics
-from kvstore.server.readiness import has_data
+from kvstore.server.startup import has_data
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.statemachine import ApplyResult, Member, Principal
