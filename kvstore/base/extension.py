@@ -57,6 +57,8 @@ class Extension(NamedTuple):
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
     api_handlers: str = ""
     """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
+    dns_names: str = ""
+    """Its names in the DNS server, even if the component is off: a `kvstore.server.dns.Names`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
 

@@ -1,18 +1,87 @@
-"""Binds listening sockets, with actionable error messages, and adds TLS to them."""
+"""Binds listening sockets, checks that there are file descriptors for their connections, and adds
+TLS to them. Every error suggests a remedy."""
 
 from __future__ import annotations
 
 import errno
+import logging
 import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 
+from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
 from kvstore.base.sockets import bind_tcp, bind_unix
 from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.urls import ListenUrl
+
+Listener = tuple[socket.socket, ListenUrl]
+"""A bound socket and its URL."""
+
+_LOG = logging.getLogger(__name__)
+_DNS_FLAG = "listen-dns"
+_DNS_ATTEMPTS = 20
+
+
+@dataclass(slots=True)
+class DnsSockets:
+    """Bound sockets. Each UDP socket has a TCP socket on the same port."""
+
+    udp: list[socket.socket]
+    tcp: list[socket.socket]
+
+
+@dataclass(frozen=True, slots=True)
+class Ports:
+    """The sockets that are bound before the member starts, and served once it has."""
+
+    http: Sequence[Listener]
+    metrics: Sequence[Listener]
+    dns: DnsSockets
+    extensions: Mapping[str, Sequence[Listener]]
+    """By flag name."""
+
+    def addresses(self) -> dict[str, list[str]]:
+        """Returns the addresses of each API, for the log."""
+        return {
+            "http": [socket_address(each) for each, _ in self.http],
+            "dns": [socket_address(each) for each in self.dns.udp],
+            **{
+                flag.removeprefix("listen-"): [socket_address(each) for each, _ in bound]
+                for flag, bound in self.extensions.items()
+                if bound
+            },
+        }
+
+
+def check_file_limit() -> None:
+    """Raises the open file limit as far as possible, and checks that it is sufficient."""
+    limit = raise_file_limit()
+    remedy = "raise the hard limit (LimitNOFILE= in systemd, ulimit -n, or --ulimit for containers)"
+    if limit < FILES_MIN:
+        raise ServerStopError(
+            ExitCode.USAGE,
+            f"the open file limit is {limit}, but a member needs at least {FILES_MIN}, plus one "
+            f"per connection; {remedy}",
+        )
+    if limit < FILES_RECOMMENDED:
+        _LOG.warning(
+            "the open file limit is only %d, which allows few client connections; %s", limit, remedy
+        )
+
+
+def check_free(urls: Sequence[ListenUrl], flag: str) -> None:
+    """Checks that TCP ports can be bound later. Raises ServerStopError."""
+    for bound in bind_all([url for url in urls if not url.is_unix], flag):
+        bound.close()
+
+
+def bind_listeners(urls: Sequence[ListenUrl], flag: str, stack: ExitStack) -> list[Listener]:
+    """Binds the sockets of the URLs, which `stack` will close. Raises ServerStopError."""
+    return [(stack.enter_context(each), url) for url in urls for each in bind_all([url], flag)]
 
 
 def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
@@ -53,6 +122,38 @@ def bind_datagrams(
             sockets.append(bound)
         stack.pop_all()
         return sockets
+
+
+def bind_dns(addresses: Sequence[ListenUrl]) -> DnsSockets:
+    """Binds UDP and TCP sockets on all addresses. Raises ServerStopError.
+
+    With port 0, the kernel chooses the TCP port, and UDP uses the same port if it is free.
+    """
+    bound = DnsSockets([], [])
+    with ExitStack() as stack:
+        for address in addresses:
+            udp, tcp = _bind_both(address)
+            for each in (*udp, *tcp):
+                stack.enter_context(each)
+            bound.udp += udp
+            bound.tcp += tcp
+        stack.pop_all()
+    return bound
+
+
+def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.socket]]:
+    attempts = 1 if address.port else _DNS_ATTEMPTS
+    while True:
+        tcp = bind_all([address], _DNS_FLAG)
+        try:
+            return bind_datagrams(tcp, address, _DNS_FLAG), tcp
+        except ServerStopError:
+            for each in tcp:
+                with suppress(OSError):
+                    each.close()
+            attempts -= 1
+            if not attempts:
+                raise
 
 
 def socket_address(bound: socket.socket) -> str:

@@ -1,8 +1,7 @@
-"""What an extension's part of a running member can use, and when it runs."""
+"""What a component (DNS, or an extension's part of a running member) can use, and when it runs."""
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
@@ -13,8 +12,8 @@ from kvstore.base.metrics import Metrics
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
+from kvstore.server.binding import DnsSockets, Listener
 from kvstore.server.settings import Settings
-from kvstore.server.urls import ListenUrl
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
@@ -31,8 +30,11 @@ class ComponentContext:
     registry: Registry
     api: GrpcApi
     metrics: Metrics
-    sockets: Mapping[str, Sequence[tuple[socket.socket, ListenUrl]]]
+    sockets: Mapping[str, Sequence[Listener]]
     """The bound sockets of the extensions' listeners, by flag name."""
+    dns_sockets: DnsSockets
+    host: str
+    """The host name that this member advertises to clients."""
     tls_acceptor: Callable[[str], TlsWrapper | None]
     """Returns the TLS acceptor for a kind of client port, or None without client TLS."""
     trusted_cas: tuple[str, ...]
@@ -41,6 +43,9 @@ class ComponentContext:
     """Returns what HTTP handlers need. aiohttp must already be loaded."""
     middlewares: list[Middleware] = field(default_factory=list)
     """Middlewares for the HTTP APIs, outermost first."""
+    with_client_port: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
+    """Listeners that the health endpoints vouch for and that have no requests to finish. Entered
+    after the client port opens but before HTTP does, and exited as soon as the shutdown begins."""
     while_serving: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
     """Listeners and background work. Entered once the member has caught up and its client port is
     open, and exited after that port has closed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -24,11 +25,6 @@ from kvstore.server.dns import DnsConfig, build_dns_config
 from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
 from kvstore.server.logging import LEVELS, LogConfig, Rotation
-from kvstore.server.registry_apis import (
-    RegistryApisConfig,
-    build_registry_apis_config,
-    unused_flag_warnings,
-)
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_members
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
@@ -41,6 +37,7 @@ MAX_REQUEST_BYTES = 32 * 1024**2
 """A request is sent between members in a single frame, and frames are limited to 64 MiB."""
 MAX_ELECTION_MS = 50_000
 MIN_ELECTION_HEARTBEATS = 5
+_DATACENTER = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +67,7 @@ class ServerConfig:
     """Whether gRPC latency histograms are exported."""
     grpc: GrpcConfig
     dns: DnsConfig
-    registry_apis: RegistryApisConfig
+    datacenter: str
     extension_urls: Mapping[str, tuple[ListenUrl, ...]]
     """The addresses of the extensions' listeners, by flag name."""
     check_networks: tuple[Network, ...] | None
@@ -97,6 +94,12 @@ class ServerConfig:
     notes: tuple[str, ...]
     """Warnings to log at startup."""
     components: tuple[Component, ...] = field(default=(), compare=False)
+    """In startup order."""
+
+    @property
+    def host(self) -> str:
+        """The host name that this member advertises to clients."""
+        return urlsplit(self.node.advertise_client_urls[0]).hostname or ""
 
 
 def build_config(settings: Settings) -> ServerConfig:
@@ -119,13 +122,8 @@ def build_config(settings: Settings) -> ServerConfig:
     extension_urls = {
         flag: _addresses(settings, flag) for each in installed() for flag in each.listeners
     }
-    registry_apis = build_registry_apis_config(settings)
-    dns = build_dns_config(
-        settings, registry_apis.remotes.urls if registry_apis.remotes is not None else ()
-    )
-    notes += unused_flag_warnings(
-        registry_apis.remotes, consul=bool(settings.list("listen-consul")), dns=bool(dns.addresses)
-    )
+    datacenter = _datacenter(settings)
+    dns = build_dns_config(settings)
     urls_by_flag = {
         "listen-peer-urls": peer_urls,
         "listen-client-urls": client_urls,
@@ -164,7 +162,7 @@ def build_config(settings: Settings) -> ServerConfig:
         extensive_metrics=metrics == "extensive",
         grpc=_grpc_config(settings),
         dns=dns,
-        registry_apis=registry_apis,
+        datacenter=datacenter,
         extension_urls=extension_urls,
         check_networks=_check_networks(settings),
         check_methods=_check_methods(settings, notes),
@@ -179,9 +177,19 @@ def build_config(settings: Settings) -> ServerConfig:
         peer_tls=peer_tls,
         ready_timeout_s=_seconds(settings, "wait-cluster-ready-timeout", 0.0),
         stop_on_stdin_eof=settings.flag("stop-on-stdin-eof"),
-        components=build_components(settings, notes),
+        components=(*build_components(settings, notes), dns.component),
         notes=tuple(notes),
     )
+
+
+def _datacenter(settings: Settings) -> str:
+    name = settings.text("datacenter")
+    reject_if(
+        not _DATACENTER.fullmatch(name),
+        f"{settings.origin('datacenter')} is {name!r:.100}, but must be a DNS label: at most 63 "
+        "letters, digits and inner hyphens",
+    )
+    return name
 
 
 def _addresses(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:

@@ -1,24 +1,29 @@
-"""The configuration and sockets of the DNS server."""
+"""The DNS server as a component of the server process."""
 
 from __future__ import annotations
 
-import contextlib
-import socket
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from kvstore.base.async_import import load
+from kvstore.base.extension import declared
 from kvstore.frontends.dns.names import packed_address
 from kvstore.frontends.dns.settings import BadZoneError, DnsSettings, make_settings
-from kvstore.model.instances import Instance
-from kvstore.server.binding import bind_all, bind_datagrams
-from kvstore.server.exits import ServerStopError
+from kvstore.server.component import ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import BadUrlError, ListenUrl, parse_listen
 
+if TYPE_CHECKING:
+    from kvstore.frontends.dns.server import DnsServer
+
 _FLAG = "listen-dns"
-_ANYWHERE = ("0.0.0.0", "::")
-_ATTEMPTS = 20
+
+Names = Callable[["DnsServer", ComponentContext], AbstractAsyncContextManager[None]]
+"""Adds `kvstore.frontends.dns.name_sources` to a server that is about to start. The context manager
+is exited once the server has stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +33,14 @@ class DnsConfig:
     addresses: tuple[ListenUrl, ...]
     settings: DnsSettings
 
-
-@dataclass(slots=True)
-class DnsSockets:
-    """Bound sockets. Each UDP socket has a TCP socket on the same port."""
-
-    udp: list[socket.socket]
-    tcp: list[socket.socket]
+    def component(self, context: ComponentContext) -> None:
+        """The `Component` that serves DNS, if it is enabled."""
+        if self.addresses:
+            context.with_client_port.append(_serving(self.settings, context))
 
 
-def build_dns_config(settings: Settings, remote_datacenters: Iterable[str] = ()) -> DnsConfig:
-    """Validates the DNS flags. `remote_datacenters` lists the remote datacenters. Raises
-    UsageError."""
+def build_dns_config(settings: Settings) -> DnsConfig:
+    """Validates the DNS flags. Raises UsageError."""
     addresses = tuple(_address(text, settings.origin(_FLAG)) for text in settings.list(_FLAG))
     for each in addresses:
         reject_if(addresses.count(each) > 1, f"{settings.origin(_FLAG)} contains {each.text} twice")
@@ -55,7 +56,6 @@ def build_dns_config(settings: Settings, remote_datacenters: Iterable[str] = ())
             ttl_s=int(ttl_s),
             consul_domain=settings.text("dns-consul-domain"),
             datacenter=settings.text("dns-consul-datacenter") or settings.text("datacenter"),
-            others=remote_datacenters,
             own_zone=settings.text("dns-prefer-zone"),
             own_addresses=tuple(each for each in own if each is not None and any(each)),
             user=settings.text("dns-user"),
@@ -78,46 +78,27 @@ def _address(text: str, origin: str) -> ListenUrl:
     return ListenUrl(text, url.host, url.port)
 
 
-def bind_dns(addresses: Sequence[ListenUrl]) -> DnsSockets:
-    """Binds UDP and TCP sockets on all addresses. Raises ServerStopError.
+@asynccontextmanager
+async def _serving(settings: DnsSettings, context: ComponentContext) -> AsyncIterator[None]:
+    # Loaded lazily, because most servers do not need the DNS library.
+    await load("kvstore.frontends.dns.server")
+    from kvstore.frontends.dns.server import DnsServer
 
-    With port 0, the kernel chooses the TCP port, and UDP uses the same port if it is free.
-    """
-    bound = DnsSockets([], [])
-    with ExitStack() as stack:
-        for address in addresses:
-            udp, tcp = _bind_both(address)
-            for each in (*udp, *tcp):
-                stack.enter_context(each)
-            bound.udp += udp
-            bound.tcp += tcp
-        stack.pop_all()
-    return bound
-
-
-def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.socket]]:
-    attempts = 1 if address.port else _ATTEMPTS
-    while True:
-        tcp = bind_all([address], _FLAG)
-        try:
-            return bind_datagrams(tcp, address, _FLAG), tcp
-        except ServerStopError:
-            for each in tcp:
-                with contextlib.suppress(OSError):
-                    each.close()
-            attempts -= 1
-            if not attempts:
-                raise
-
-
-def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
-    """Returns the ID and status of each check that the Consul API reports for an instance.
-
-    `node` is the stored record of the instance's node.
-    """
-    # Imported lazily, because only prepared queries that ignore checks need this.
-    from kvstore.extensions.consul.check_states import checks_of
-    from kvstore.extensions.consul.nodes import ConsulNode
-
-    checks = (*ConsulNode.decode("", node, 0, 0).check_states(), *checks_of(instance))
-    return [(each.definition.id, each.status) for each in checks]
+    declared_names: list[Names] = await asyncio.to_thread(declared, "dns_names")
+    server = DnsServer(settings, context.registry.catalog)
+    authenticator = context.api.authenticator
+    server.watch_users(authenticator)
+    if authenticator.audit_log:
+        server.audit(authenticator.audit_log)
+    context.metrics.registry.register(server.collector())
+    async with AsyncExitStack() as stack:
+        for names in declared_names:
+            await stack.enter_async_context(names(server, context))
+        stack.push_async_callback(server.stop)
+        await server.start(context.dns_sockets.udp, context.dns_sockets.tcp)
+        # DNS clients cannot acknowledge a change.
+        ttl_tracker = server.responder.ttl_tracker
+        if context.node.start_revision > 1:
+            ttl_tracker.assume_all(settings.ttl_s)
+        context.registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
+        yield

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 
 
@@ -41,3 +43,12 @@ class ServerStopError(Exception):
         super().__init__(message)
         self.code = code
         self.message = message
+
+
+@contextmanager
+def usage_errors(kind: type[Exception], prefix: str = "") -> Iterator[None]:
+    """Converts an error in a file or key that a flag refers to into a usage error."""
+    try:
+        yield
+    except kind as problem:
+        raise ServerStopError(ExitCode.USAGE, f"{prefix}{problem}") from None

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import importlib
 import logging
-import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
@@ -19,12 +18,13 @@ from kvstore.base.async_import import load
 from kvstore.base.extension import declared
 from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
-from kvstore.server.binding import tls_wrapper
+from kvstore.server.binding import Listener, tls_wrapper
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
-from kvstore.server.urls import ListenUrl
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
@@ -35,9 +35,6 @@ if TYPE_CHECKING:
     from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
 
-
-Listener = tuple[socket.socket, ListenUrl]
-"""A bound socket and its URL."""
 
 _LOG = logging.getLogger(__name__)
 _WAITING_BYTES_MAX = 64 * 1024
@@ -210,6 +207,26 @@ class HttpServers:
             waiting.close()
         for server in self._servers:
             await server.stop()
+
+
+def http_context(config: ServerConfig, registry: Registry, api: GrpcApi) -> ServerContext:
+    """Returns the dependencies of the HTTP handlers. aiohttp must already be loaded."""
+    from kvstore.frontends.http.authentication import HttpAuthenticator
+    from kvstore.frontends.http.context import ServerContext
+
+    return ServerContext(
+        registry.node,
+        registry.service,
+        InProcessCalls(api.table),
+        HttpAuthenticator(api.authenticator),
+        datacenter=config.datacenter,
+        host=config.host,
+        hosts=config.host_whitelist,
+        max_request_bytes=config.grpc.max_request_bytes,
+        parts=api.parts,
+        writing_origins=config.write_origins,
+        http_writes=config.http_writes,
+    )
 
 
 async def _serve(server: HttpServer, listeners: Sequence[Listener], tls: TlsWrapper | None) -> None:

@@ -1,24 +1,154 @@
-"""The conditions that a starting member waits for before it serves clients and reports readiness.
-
-After starting, a member publishes its client URLs through the log. Once it has applied that entry,
-it has also applied every write that the cluster acknowledged before its first start. The state is
-durable, so the same check works after a restart and needs no quorum.
-"""
+"""The steps that `daemon` takes to start a member. Those that fail raise ServerStopError."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final
+import os
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
+from kvstore.base.async_import import load
 from kvstore.errors import EtcdError, detach
+from kvstore.security.settings import TlsWrapper
+from kvstore.server.binding import Listener, Ports, bind_dns, bind_listeners, check_free
+from kvstore.server.config import ServerConfig
+from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
+from kvstore.server.http import serving_probes
+from kvstore.server.shutdown import startup_code
+from kvstore.server.urls import merge_urls, parse_listen
+from kvstore.store.node.errors import StartupError
 from kvstore.store.node.node import Node
+from kvstore.store.storage.errors import StorageError
+
+if TYPE_CHECKING:
+    from kvstore.security.secret_encryption import SecretCipher
+    from kvstore.security.server_tls import Security
 
 _LOG = logging.getLogger(__name__)
 
 POLL_S: Final = 0.02
 CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
 _LOG_AFTER_S: Final = 1.0
+
+
+# ---- ports, files and keys -----------------------------------------------------------------------
+
+
+def check_ports(config: ServerConfig) -> None:
+    """Checks that the gRPC and peer ports can be bound, to fail before joining the cluster."""
+    check_free(config.client_urls, "listen-client-urls")
+    check_free(merge_urls(map(parse_listen, config.node.listen_peer_urls)), "listen-peer-urls")
+
+
+def bind_ports(config: ServerConfig, stack: ExitStack) -> Ports:
+    """Binds all other ports. A default HTTP port that is in use is skipped with a warning."""
+    http: list[Listener] = []
+    for url in config.http_urls:
+        try:
+            http += bind_listeners([url], "listen-client-http-urls", stack)
+        except ServerStopError as error:
+            if not config.http_on_client_urls:
+                raise
+            _LOG.warning("%s. HTTP is served on the client URLs only", error.message)
+    metrics = bind_listeners(config.metrics_urls, "listen-metrics-urls", stack)
+    dns = bind_dns(config.dns.addresses)
+    for each in (*dns.udp, *dns.tcp):
+        stack.enter_context(each)
+    extensions = {
+        flag: bind_listeners(urls, flag, stack) for flag, urls in config.extension_urls.items()
+    }
+    return Ports(http, metrics, dns, extensions)
+
+
+def prepare_directory(path: Path) -> None:
+    """Creates the data directory, and checks that this user can write to it."""
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except FileExistsError:
+        message = f"the data directory {path} is a file; set --data-dir to a directory"
+        raise ServerStopError(ExitCode.DATA_DIR, message) from None
+    except OSError as error:
+        raise ServerStopError(
+            ExitCode.DATA_DIR,
+            f"cannot create the data directory {path}: {error.strerror}; set --data-dir to a "
+            "writable location",
+        ) from None
+    if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+        raise ServerStopError(
+            ExitCode.DATA_DIR,
+            f"the data directory {path} is not writable by this user; change its owner or set "
+            "another --data-dir",
+        )
+    if path.stat().st_mode & 0o077:
+        _LOG.warning("the data directory is accessible to other users; restrict it with chmod 700")
+
+
+async def open_security(config: ServerConfig, stack: AsyncExitStack) -> Security | None:
+    """Loads the TLS modules and the certificates, if any URL uses TLS."""
+    if config.client_tls is None and config.peer_tls is None:
+        return None
+    await load("kvstore.security.server_tls")
+    from kvstore.security.pem_files import BadFileError
+    from kvstore.security.server_tls import Security
+
+    security = Security(config.client_tls, config.peer_tls)
+    stack.push_async_callback(security.close)
+    with usage_errors(BadFileError):
+        await security.open()
+    return security
+
+
+async def open_cipher(path: str) -> SecretCipher | None:
+    """Loads the encryption keys for secrets, if a key file is configured."""
+    if not path:
+        return None
+    await load("kvstore.security.secret_encryption")
+    from kvstore.security.pem_files import BadFileError
+    from kvstore.security.secret_encryption import SecretCipher
+
+    cipher = SecretCipher(path)
+    with usage_errors(BadFileError):
+        await cipher.open()
+    return cipher
+
+
+# ---- the member ----------------------------------------------------------------------------------
+
+
+async def start_node(node: Node, config: ServerConfig) -> None:
+    """Opens the data directory and joins the cluster."""
+    try:
+        await node.start()
+    except (StartupError, StorageError) as error:
+        raise ServerStopError(startup_code(error), str(error)) from error
+    except OSError as error:
+        peers = ", ".join(config.node.listen_peer_urls)
+        raise ServerStopError(
+            ExitCode.FAILED,
+            f"cannot listen for peers on {peers}: {error.strerror or error} (--listen-peer-urls)",
+        ) from error
+
+
+async def check_corruption(node: Node) -> None:
+    """Aborts the startup if this member's data differs from that of its peers."""
+    differing = await node.background_tasks.corruption_checker.differing()
+    if differing:
+        raise ServerStopError(
+            ExitCode.CORRUPT,
+            "InitialCorruptCheck failed: this member's data differs from that of "
+            f"{', '.join(f'{each:x}' for each in differing)}, and no majority agrees with "
+            "it. If the other members agree with each other (see `kvstore endpoint hashkv`), "
+            f"replace this member: run `kvstore member replace {node.member_id:x}` on "
+            "another member's host and follow the instructions.",
+        )
+
+
+# ---- readiness -----------------------------------------------------------------------------------
+# After starting, a member publishes its client URLs through the log. Once it has applied that
+# entry, it has also applied every write that the cluster acknowledged before its first start. The
+# state is durable, so the same check works after a restart and needs no quorum.
 
 
 def has_data(node: Node) -> bool:
@@ -31,6 +161,17 @@ def has_data(node: Node) -> bool:
         return True
     # Only a restore produces keys before any member has published its client URLs.
     return node.revision > 1 and not any(each.client_urls for each in members.values())
+
+
+async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapper | None) -> None:
+    """Serves only probes and metrics until the member has caught up for the first time."""
+    with ExitStack() as temporary:
+        # Probes may use the client ports too. The gRPC server binds them again afterwards.
+        urls = config.client_urls if config.http_on_client_urls else ()
+        client = bind_listeners(urls, "listen-client-urls", temporary)
+        listeners = [*ports.http, *ports.metrics, *client]
+        async with serving_probes(listeners, tls, config.host_whitelist, lambda: CATCHING_UP, node):
+            await wait_for_data(node)
 
 
 async def wait_for_data(node: Node) -> None:

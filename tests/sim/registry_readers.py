@@ -10,7 +10,8 @@ import dns.rdatatype
 
 from kvstore.errors import EtcdError
 from kvstore.frontends.dns.metrics import DnsCounters
-from kvstore.frontends.dns.responder import Deferred, Responder
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.pb import registry_pb2 as pb
 from tests.sim.client_network import CallResult, CallStatus, ServerStream

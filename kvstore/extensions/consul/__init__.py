@@ -16,6 +16,7 @@ EXTENSION = Extension(
     agent="config_files:ADDON",
     listeners=("listen-consul",),
     component="component:configure_consul",
+    dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
     audit_rules="audit_rules:AUDIT_RULES",

@@ -1,17 +1,160 @@
-"""The Consul API as a component of the server."""
+"""The Consul API and the remote datacenters as a component of the server."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Final
+
+from kvstore.extensions.consul.federation.credentials import UnusableFileError
+from kvstore.extensions.consul.federation.datacenters import Datacenters
+from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.server.component import Component, ComponentContext
+from kvstore.server.exits import usage_errors
 from kvstore.server.http import serving_api
-from kvstore.server.settings import Settings
+from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
+from kvstore.server.urls import check_advertised
+
+_RESERVED_PREFIX: Final = "/kvstore/"
+"""The key prefix reserved for the cluster's internal data."""
+_REMOTE_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
+_URLS: Final = "remote-datacenter"
+_TOKENS: Final = "remote-datacenter-token-file"
+_FAILOVER: Final = "failover-datacenters"
 
 
-def configure_consul(settings: Settings, _notes: list[str]) -> Component | None:
-    """Returns the component, or None without a listener."""
+def configure_consul(settings: Settings, notes: list[str]) -> Component:
+    """Validates the flags and the files that they name. Raises UsageError."""
+    consul = build_consul_settings(settings)
+    remotes = build_datacenters(settings, settings.text("datacenter"))
+    has_api, has_dns = bool(settings.list("listen-consul")), bool(settings.list("listen-dns"))
+    notes += unused_flag_warnings(remotes, consul=has_api, dns=has_dns)
+    datacenters = None if remotes is None else open_datacenters(remotes)
+    return partial(_running, consul, datacenters)
 
-    def component(context: ComponentContext) -> None:
+
+@asynccontextmanager
+async def _running(
+    consul: ConsulSettings, datacenters: Datacenters | None, context: ComponentContext
+) -> AsyncIterator[None]:
+    context.api.parts.add(consul)
+    if context.sockets["listen-consul"]:
         api = serving_api(context, "consul", "kvstore.extensions.consul.app")
         context.while_serving.append(api)
+    async with AsyncExitStack() as connections:
+        if datacenters is not None:
+            connections.push_async_callback(datacenters.close)
+            # They close before the API does, which would otherwise wait for forwarded requests.
+            context.while_serving.append(connections)
+            with usage_errors(UnusableFileError):
+                await datacenters.open()
+            context.metrics.registry.register(context.api.parts.add(datacenters))
+        yield
 
-    return component if settings.list("listen-consul") else None
+
+def open_datacenters(remotes: DatacentersSettings) -> Datacenters:
+    """Creates the client, and checks its files before the member starts, which can take hours."""
+    datacenters = Datacenters(remotes)
+    try:
+        datacenters.check_files()
+    except UnusableFileError as error:
+        raise UsageError(str(error)) from None
+    return datacenters
+
+
+def build_consul_settings(settings: Settings) -> ConsulSettings:
+    """Validates the flags of the API. Raises UsageError."""
+    prefix = settings.text("consul-kv-prefix")
+    reject_if(
+        prefix.startswith(_RESERVED_PREFIX) or _RESERVED_PREFIX.startswith(prefix),
+        f"{settings.origin('consul-kv-prefix')} is {prefix!r:.100}, which overlaps the reserved "
+        f"prefix {_RESERVED_PREFIX}; choose another prefix, such as /consul/kv/",
+    )
+    return ConsulSettings(prefix.encode())
+
+
+def build_datacenters(settings: Settings, own: str) -> DatacentersSettings | None:
+    """Validates the remote datacenter flags, or returns None if unset. Raises UsageError."""
+    urls: dict[str, tuple[str, ...]] = {}
+    for name, url in _named_values(settings, _URLS, "dc2=https://consul.dc2.example:8501"):
+        reject_if(
+            name.lower() == own.lower(),
+            f"{settings.origin(_URLS)} contains {name}, which is the local datacenter "
+            "(--datacenter)",
+        )
+        _check_url(url, settings.origin(_URLS))
+        reject_if(
+            url in urls.get(name, ()), f"{settings.origin(_URLS)} contains {name}={url} twice"
+        )
+        urls[name] = (*urls.get(name, ()), url)
+    reject_if(
+        len({name.lower() for name in urls}) < len(urls),
+        f"{settings.origin(_URLS)}: two names differ only in case, but DNS names are "
+        "case-insensitive",
+    )
+    dns_name = settings.text("dns-consul-datacenter")
+    reject_if(
+        settings.text("dns-consul-domain") and dns_name.lower() in map(str.lower, urls),
+        f"{settings.origin('dns-consul-datacenter')}: datacenter {dns_name!r} is configured as "
+        "both local and remote",
+    )
+    tokens = dict(_named_values(settings, _TOKENS, "dc2=/etc/kvstore/dc2.token"))
+    failover = settings.list(_FAILOVER)
+    for flag, names in ((_TOKENS, tokens), (_FAILOVER, failover)):
+        for name in names:
+            reject_if(
+                name not in urls and not (flag == _FAILOVER and failover == (NEAREST,) and urls),
+                f"{settings.origin(flag)} contains {name!r:.80}, which is not defined in "
+                "--remote-datacenter",
+            )
+    ca_file = settings.text("remote-datacenter-ca-file")
+    if not urls:
+        reject_if(
+            ca_file,
+            f"{settings.origin('remote-datacenter-ca-file')} is set without --remote-datacenter",
+        )
+        return None
+    reject_if(
+        len(set(failover)) < len(failover),
+        f"{settings.origin(_FAILOVER)} contains a datacenter twice",
+    )
+    return DatacentersSettings(own, urls, failover, ca_file, tokens)
+
+
+def unused_flag_warnings(
+    remotes: DatacentersSettings | None, *, consul: bool, dns: bool
+) -> Iterator[str]:
+    """Yields warnings for datacenter flags that have no effect with the enabled APIs."""
+    if remotes is None:
+        return
+    if not consul and not dns:
+        yield "--remote-datacenter has no effect without --listen-consul or --listen-dns"
+    elif remotes.failover and not dns:
+        yield (
+            "--failover-datacenters has no effect without --listen-dns, because it applies only "
+            "to DNS"
+        )
+
+
+def _named_values(settings: Settings, flag: str, example: str) -> Iterator[tuple[str, str]]:
+    """Parses a list of `name=value` items."""
+    for text in settings.list(flag):
+        name, equals, value = text.partition("=")
+        reject_if(
+            not equals or not value or not _REMOTE_NAME.fullmatch(name),
+            f"{settings.origin(flag)}: invalid item {text!r:.200}; expected a value such as "
+            f"{example}",
+        )
+        yield name, value
+
+
+def _check_url(url: str, origin: str) -> None:
+    reject_if(
+        not url.startswith(("http://", "https://")),
+        f"{origin}: {url!r:.200} must start with http:// or https://",
+    )
+    warning = parse_setting(origin, check_advertised, url)
+    reject_if(warning, f"{origin}: {url} is not a reachable address")

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kvstore.base.flag import Flag, FlagType, implemented
+
+
+class ConsulSettings(NamedTuple):
+    """The validated settings of the API. Its handlers find them in the member's `Parts`."""
+
+    kv_prefix: bytes = b"/consul/kv/"
+    """The store prefix under which Consul's keys are stored."""
+
 
 CONSUL_FLAGS: tuple[Flag, ...] = (
     implemented(
@@ -16,7 +26,7 @@ CONSUL_FLAGS: tuple[Flag, ...] = (
     implemented(
         "consul-kv-prefix",
         FlagType.TEXT,
-        "/consul/kv/",
+        ConsulSettings().kv_prefix.decode(),
         "Prefix under which Consul keys are stored in the etcd keyspace. By default, the key "
         "`a/b` is stored as `/consul/kv/a/b`.",
         is_extension=True,

@@ -16,6 +16,7 @@ from aiohttp import web
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import Connection
+from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.limits import RESPONSE_TIMEOUT_S
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
 from kvstore.extensions.consul.federation.response_parser import BadResponseError
@@ -51,7 +52,7 @@ class DatacenterForwarder:
 
     def __init__(self, context: ServerContext) -> None:
         self._own = context.datacenter
-        self._datacenters = context.datacenters
+        self._datacenters = context.parts.get(Datacenters)
         self._remotes: Mapping[str, RemoteDatacenter] = (
             self._datacenters.remotes if self._datacenters is not None else {}
         )

@@ -46,7 +46,14 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
 )
 from kvstore.extensions.consul.response import bytes_of, to_api_error
-from kvstore.extensions.consul.storage import Ranges, read_ranges, readable, unchanged_since, write
+from kvstore.extensions.consul.storage import (
+    Ranges,
+    kv_prefix,
+    read_ranges,
+    readable,
+    unchanged_since,
+    write,
+)
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.frontends.http.context import ServerContext
 from kvstore.pb.rpc_pb2 import (
@@ -107,7 +114,7 @@ class KeyStore:
         self._node = context.node
         self._writes = context.registry.writes
         self._callers = context.authenticator
-        self._prefix = context.consul_kv_prefix.encode()
+        self._prefix = kv_prefix(context)
         self._delays = delays
         self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""

@@ -16,6 +16,7 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.lookups import ServiceReader, routable_rows
 from kvstore.extensions.consul.model import prepared_queries as model
@@ -189,7 +190,7 @@ class QueryEndpoints:
         )
         datacenter, failovers = self._datacenter, 0
         if not rows:
-            datacenters = self._context.datacenters
+            datacenters = self._context.parts.get(Datacenters)
             for remote in (
                 failover_order(definition, datacenters.remotes, datacenters.nearest)
                 if datacenters

@@ -25,6 +25,7 @@ from kvstore.extensions.consul.snapshot_archive import (
 )
 from kvstore.extensions.consul.snapshot_restore import Records, Restore
 from kvstore.extensions.consul.snapshot_state import StateReader, validate
+from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -86,7 +87,7 @@ class SnapshotEndpoints:
     async def _encoded_records(self, revision: int) -> list[bytes]:
         records: list[bytes] = []
         size = 0
-        reader = StateReader(self._node, self._context.consul_kv_prefix.encode(), revision)
+        reader = StateReader(self._node, kv_prefix(self._context), revision)
         async for stored in reader.records():
             if stored.ephemeral:
                 continue

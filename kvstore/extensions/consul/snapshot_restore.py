@@ -30,7 +30,7 @@ from kvstore.extensions.consul.snapshot_state import (
     is_consul_registration,
     node_in,
 )
-from kvstore.extensions.consul.storage import unchanged_since, write
+from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -73,7 +73,7 @@ class Restore:
         self._catalog = context.registry.catalog
         self._writes = context.registry.writes
         self._node_keys = node_keys
-        self._prefixes = {**PREFIXES, KEY: context.consul_kv_prefix.encode()}
+        self._prefixes = {**PREFIXES, KEY: kv_prefix(context)}
         self._revision = 0
         self._changes: dict[bytes, list[_Change]] = {KEY: [], QUERY: [], NODE: [], SERVICE: []}
         self.skipped = 0

@@ -8,8 +8,10 @@ from typing import Any
 
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
 from kvstore.pb.rpc_pb2 import (
     Compare,
     LeaseGrantRequest,
@@ -33,6 +35,11 @@ from kvstore.store.node.users import UserPermissions
 
 Ranges = Sequence[tuple[bytes, bytes]]
 """Pairs of key and range end, as in etcd requests."""
+
+
+def kv_prefix(context: ServerContext) -> bytes:
+    """Returns the store prefix under which Consul's keys are stored."""
+    return (context.parts.get(ConsulSettings) or ConsulSettings()).kv_prefix
 
 
 async def read_ranges(

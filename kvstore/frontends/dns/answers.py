@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from sys import intern
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
@@ -37,7 +37,6 @@ from kvstore.frontends.dns.consul_fields import (
 from kvstore.frontends.dns.dependencies import (
     Dependency,
     NamedNodesDependency,
-    PreparedQueryDependency,
 )
 from kvstore.frontends.dns.limits import (
     ANSWER_INSTANCES_MAX,
@@ -48,6 +47,7 @@ from kvstore.frontends.dns.limits import (
 from kvstore.frontends.dns.names import (
     NameKind,
     ParsedName,
+    QuerySelection,
     Zone,
     ZoneKind,
     address_label,
@@ -65,21 +65,6 @@ from kvstore.model.instances import Instance, Status, consul_data, node_address_
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import routable
 from kvstore.registry.catalog import CatalogEntry
-
-if TYPE_CHECKING:
-    from kvstore.extensions.consul.dns.query_execution import QueryExecution
-
-__all__ = (
-    "DnsAnswer",
-    "AnswerBuilder",
-    "PreparedQueryDependency",
-    "Instances",
-    "RandomBits",
-    "Services",
-    "full_txt",
-    "node_txt",
-    "summary_txt",
-)
 
 GATEWAY: Final = "gateway"
 """Name of the service under which gateways register."""
@@ -350,7 +335,7 @@ class AnswerBuilder:
         selected = routable(instances)
         return _Selection(selected, 0 if drains else self._ttl_s(selected))
 
-    def _by_query(self, query: QueryExecution, service: Instances) -> _Selection:
+    def _by_query(self, query: QuerySelection, service: Instances) -> _Selection:
         """Returns the instances that a prepared query selects, using the query's own health
         criteria."""
         found = routable([each for each in service.instances() if query.matches(each)])

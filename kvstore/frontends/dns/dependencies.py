@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from kvstore.model.names import NODES_PREFIX
 
 if TYPE_CHECKING:
-    from kvstore.extensions.consul.dns.remote_cache import RemoteDependency
     from kvstore.model.names import ServiceName
     from kvstore.registry.catalog import Catalog
 
 
-Dependency: TypeAlias = "ServiceName | RemoteDependency | CombinedDependency | None"
+Dependency: TypeAlias = "ServiceName | ExternalDependency | CombinedDependency | None"
 """None means the whole store."""
+
+
+class ExternalDependency(Protocol):
+    """Data from outside the catalog, such as a service in another datacenter."""
+
+    def current_version(self) -> int:
+        """Returns a number that changes with the data. Called for every use of the answer."""
 
 
 class CombinedDependency:
@@ -23,12 +29,6 @@ class CombinedDependency:
 
     def __init__(self, *rest: Dependency) -> None:
         self.rest = rest
-
-
-class PreparedQueryDependency(CombinedDependency):
-    """Marks an answer as depending on the prepared queries, in addition to `rest`."""
-
-    __slots__ = ()
 
 
 class NodesDependency(CombinedDependency):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from dns.rcode import Rcode
@@ -58,14 +58,12 @@ class DnsCollector(Collector):
         spent_s: Callable[[], float],
         connections: Callable[[], int],
         sockets: Callable[[], Sequence[int]],
-        mirrored: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
         self._counts = counts
         self._cached = cached
         self._spent_s = spent_s
         self._connections = connections
         self._sockets = sockets
-        self._mirrored = mirrored
 
     def describe(self) -> list[Metric]:
         """Returns no metrics, so that registering the collector does not call `collect`."""
@@ -104,15 +102,6 @@ class DnsCollector(Collector):
         yield GaugeMetricFamily(
             "kvstore_dns_connections", "Open TCP connections.", value=self._connections()
         )
-        if mirrored := self._mirrored():
-            family = GaugeMetricFamily(
-                "kvstore_dns_mirrored_services",
-                "Number of watched services in other datacenters.",
-                labels=["datacenter"],
-            )
-            for datacenter, services in mirrored.items():
-                family.add_metric([datacenter], services)
-            yield family
         yield HistogramMetricFamily(
             "kvstore_dns_latency_seconds",
             "Time from reading a DNS query to sending its response.",

@@ -21,15 +21,12 @@ import re
 import socket
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.frontends.dns.limits import NAME_BYTES_MAX
 from kvstore.model.foreign_names import label_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
-
-if TYPE_CHECKING:
-    from kvstore.extensions.consul.dns.query_execution import QueryExecution
-
 
 LABEL_BYTES_MAX: Final = 63
 _HOST_LABEL = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?")
@@ -108,6 +105,22 @@ class NameKind(Enum):
 _PROXY_KINDS: Final = {"mesh": NameKind.SIDECAR, "lb": NameKind.BALANCED}
 
 
+class QuerySelection(Protocol):
+    """How a prepared query selects and orders the instances of its service."""
+
+    near: str
+    """The node whose instances come first, or ""."""
+    ttl_s: int | None
+    """The query's DNS TTL, or None if it sets none."""
+    is_for_client: bool
+    """Whether the answer depends on the client's address."""
+    depends_on_nodes: bool
+    """Whether the answer depends on node records."""
+
+    def matches(self, instance: Instance) -> bool: ...
+    def is_near(self, instance: Instance) -> bool: ...
+
+
 class ParsedName(NamedTuple):
     """A parsed query name."""
 
@@ -123,7 +136,7 @@ class ParsedName(NamedTuple):
     """The remote datacenter that the name specifies, or "" for the local one."""
     original_name: str = ""
     """The service name as queried, if it differs from the label. Consul allows `my_service`."""
-    query: QueryExecution | None = None
+    query: QuerySelection | None = None
     """The prepared query that selects the service."""
 
     def in_datacenter(self, datacenter: str) -> ParsedName:

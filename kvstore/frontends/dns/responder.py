@@ -10,10 +10,6 @@ from dns.rcode import Rcode
 from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
-from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
-from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
-from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
-from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.dns.aliases import follow_aliases
 from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
@@ -23,7 +19,6 @@ from kvstore.frontends.dns.dependencies import (
     Dependency,
     NamedNodesDependency,
     NodesDependency,
-    PreparedQueryDependency,
 )
 from kvstore.frontends.dns.limits import (
     RANDOM_BITS,
@@ -32,6 +27,7 @@ from kvstore.frontends.dns.limits import (
     WAITING_MAX,
 )
 from kvstore.frontends.dns.metrics import DnsCounters
+from kvstore.frontends.dns.name_sources import Deferred, QuerySource, RemoteSource
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
 from kvstore.frontends.dns.reverse import ReverseIndex, Run
 from kvstore.frontends.dns.settings import DnsSettings
@@ -62,14 +58,6 @@ _ALWAYS: Final = -1
 """Revision of a cache entry that is always valid."""
 
 
-class Deferred(NamedTuple):
-    """Indicates that the query must be retried once the service has been loaded."""
-
-    service: ServiceName
-    mirror: RemoteService | None = None
-    """The remote service to wait for, if any."""
-
-
 class _Answered(NamedTuple):
     """The parts from which a response is assembled."""
 
@@ -87,15 +75,16 @@ class Responder:
         catalog: Catalog | Any,  # the compiled build would otherwise reject a fake catalog
         run: Run,
         counts: DnsCounters,
-        queries: PreparedQueries | None = None,
     ) -> None:
         self._settings = settings
         self._catalog = catalog
         self._run = run
         self._counts = counts
         self._reverse = ReverseIndex(catalog, run)
-        self._permitted = AuthorizedCatalog(catalog, settings.user)
-        self._answers = AnswerBuilder(settings, self._permitted, self._reverse.find, getrandbits)
+        self.authorized_catalog = AuthorizedCatalog(catalog, settings.user)
+        self._answers = AnswerBuilder(
+            settings, self.authorized_catalog, self._reverse.find, getrandbits
+        )
         self._cache = ResponseCache()
         self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
@@ -107,19 +96,17 @@ class Responder:
         cache miss builds the page that was missing."""
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
-        self._mirrors: RemoteCache | None = None
-        self._remote: RemoteAnswerBuilder | None = None
-        self._queries = queries
+        self._remote: RemoteSource | None = None
+        self.queries: QuerySource | None = None
         self.ttl_tracker = TtlTracker()
         self.on_denied: Callable[[str, ServiceName | None], None] | None = None
         """Called with the client's address for each query that the DNS user may not make. The
         service is None if all queries are denied."""
 
-    def enable_remote(self, datacenters: Datacenters, mirrors: RemoteCache) -> None:
-        """Enables lookups in other datacenters."""
-        self._mirrors = mirrors
-        may_read = self._permitted.may_read
-        self._remote = RemoteAnswerBuilder(self._settings, datacenters, mirrors, may_read)
+    def enable_remote(self, remote: RemoteSource) -> None:
+        """Enables lookups in other datacenters. Call it before the first query."""
+        self._settings = self._settings.with_datacenters(remote.datacenters)
+        self._remote = remote
 
     def start(self) -> None:
         """Subscribes to the catalog."""
@@ -132,7 +119,7 @@ class Responder:
 
     def update_permissions(self, auth: AuthState) -> None:
         """Recomputes the DNS user's permissions, and clears the caches if they changed."""
-        if self._permitted.update_permissions(auth):
+        if self.authorized_catalog.update_permissions(auth):
             for cache in (self._cache, self._negative_cache):
                 self._run(cache.drain())
             self._cache, self._negative_cache = ResponseCache(), ResponseCache()
@@ -204,15 +191,11 @@ class Responder:
                 revisions.append(basis.version(self._catalog))
             elif isinstance(basis, NodesDependency):
                 revisions.append(self._catalog.table(NODES_PREFIX).version)
-            elif isinstance(basis, PreparedQueryDependency) and self._queries is not None:
-                revisions.append(self._queries.version)
             for each in basis.rest:
                 revision = self._revision(each)
                 revisions += revision if isinstance(revision, tuple) else (revision,)
             return tuple(revisions)
-        assert self._mirrors is not None
-        local = self._catalog.service_revision(basis.service) if basis.service else 0
-        return local, *(self._mirrors.touch(each).version for each in basis.mirrors)
+        return basis.current_version()
 
     # ---- cache misses --------------------------------------------------------------------
 
@@ -256,9 +239,9 @@ class Responder:
             return self._error_response(query, Rcode.NOTIMP)
         if kind == RdataType.OPT:
             return self._error_response(query, Rcode.FORMERR)
-        if self._permitted.closed and self.on_denied is not None:
+        if self.authorized_catalog.closed and self.on_denied is not None:
             self.on_denied(client, None)
-        parsed = None if self._permitted.closed else self._read(name)
+        parsed = None if self.authorized_catalog.closed else self._read(name)
         if parsed is None or of_class not in (RdataClass.IN, RdataClass.ANY):
             return self._error_response(query, Rcode.REFUSED)
         answer = self._resolve(parsed, name, kind, client, may_wait=may_wait)
@@ -290,25 +273,25 @@ class Responder:
             parsed.target in _REVERSE_KINDS and not self._reverse.complete
         ):
             return None
-        our_query = parsed.target is NameKind.QUERY and not parsed.datacenter
-        if our_query and self._queries is not None:
-            if not self._queries.version:
+        is_local_query = parsed.target is NameKind.QUERY and not parsed.datacenter
+        queries = self.queries if is_local_query else None
+        if queries is not None:
+            resolved = queries.resolve(parsed, client)
+            if resolved is None:
                 return None
-            parsed = self._queries.resolve(parsed, client)
+            parsed = resolved
         service = None if parsed.datacenter else parsed.service
         if service is not None and self._unparsed_count(service) > UNPARSED_MAX:
             return Deferred(service)
         answer = self._answer(parsed, name, kind)
-        if isinstance(answer, RemoteService):
-            if may_wait and self._mirrors is not None and not self._mirrors.is_full:
-                return Deferred(answer.name, answer)
-            return None
+        if isinstance(answer, Deferred):
+            return answer if may_wait else None
         report, named = self.on_denied, parsed.service
-        if report and answer is not None and named and not self._permitted.may_read(named):
+        if report and answer is not None and named and not self.authorized_catalog.may_read(named):
             report(client, named)
             answer.uncacheable = True  # so that the next denial is reported too
-        if answer is not None and our_query:
-            _depend_on_query(answer, parsed)
+        if answer is not None and queries is not None:
+            _depend_on_query(answer, parsed, queries)
         return answer
 
     def _follow_aliases(
@@ -333,24 +316,20 @@ class Responder:
         follow_aliases(answer, name, kind, lookup)
         return pending[0] if pending else None
 
-    def _answer(
-        self, parsed: ParsedName, name: bytes, kind: int
-    ) -> DnsAnswer | RemoteService | None:
-        """Returns a local or remote answer, the remote cache entry to wait for, or None if no data
-        is available."""
+    def _answer(self, parsed: ParsedName, name: bytes, kind: int) -> DnsAnswer | Deferred | None:
+        """Returns a local or remote answer, or None if no data is available."""
         remote, page_seed = self._remote, self._page_seed
         service = parsed.service
         if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
             return remote.answer(parsed, name, kind, page_seed)
-        if remote is None or service is None or not self._permitted.may_read(service):
+        if remote is None or service is None or not self.authorized_catalog.may_read(service):
             return self._answers.answer(parsed, name, kind, page_seed)
         if parsed.datacenter:
             return remote.answer(parsed, name, kind, page_seed)
         local = self._answers.answer(parsed, name, kind, page_seed)
         if local.rcode is not Rcode.NXDOMAIN:
             return local
-        remotes = remote.failover_targets(parsed, self._catalog.service(service))
-        return remote.fail_over(local, remotes, parsed, name, kind, page_seed) if remotes else local
+        return remote.fail_over(local, self._catalog.service(service), parsed, name, kind)
 
     def _error_response(self, query: Query, rcode: Rcode) -> bytes:
         self._counts.types[query.question[-4] << 8 | query.question[-3]] += 1
@@ -375,7 +354,7 @@ class Responder:
     # ---- parsing large services in the background ----------------------------------------
 
     def _unparsed_count(self, name: ServiceName) -> int:
-        service = self._permitted.service(name)
+        service = self.authorized_catalog.service(name)
         if service is None or len(service.entries) <= UNPARSED_MAX:
             return 0
         return sum(not entry.is_parsed for entry in service.entries.values())
@@ -383,8 +362,8 @@ class Responder:
     def when_loaded(self, deferred: Deferred, callback: Callable[[], None]) -> bool:
         """Calls `callback` once the service is loaded. Returns False if too many queries are
         waiting."""
-        if deferred.mirror is not None and self._mirrors is not None:
-            self._mirrors.wait(deferred.mirror, callback)
+        if deferred.when_fetched is not None:
+            deferred.when_fetched(callback)
             return True
         if self._waiters >= WAITING_MAX:
             self._counts.drops["waiting"] += 1
@@ -409,14 +388,11 @@ class Responder:
             yield
 
 
-def _depend_on_query(answer: DnsAnswer, parsed: ParsedName) -> None:
+def _depend_on_query(answer: DnsAnswer, parsed: ParsedName, queries: QuerySource) -> None:
     """Sets the cache dependencies of an answer to a prepared query."""
     if parsed.query is None:
-        answer.basis = PreparedQueryDependency()
+        answer.basis = queries
         return
-    answer.basis = (
-        PreparedQueryDependency(NodesDependency(answer.basis))
-        if parsed.query.depends_on_nodes
-        else PreparedQueryDependency(answer.basis)
-    )
+    combine = NodesDependency if parsed.query.depends_on_nodes else CombinedDependency
+    answer.basis = combine(queries, answer.basis)
     answer.uncacheable = answer.uncacheable or parsed.query.is_for_client

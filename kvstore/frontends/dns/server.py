@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Sequence
 
 from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import DENIED, AuditSink
-from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
-from kvstore.extensions.consul.dns.remote_cache import RemoteCache
-from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.dns.authorization import UserSource
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
 from kvstore.frontends.dns.responder import Responder
@@ -28,26 +24,14 @@ class DnsServer:
     """Serves DNS from a catalog, with or without a leader. Must be created on a running event
     loop."""
 
-    def __init__(
-        self,
-        settings: DnsSettings,
-        catalog: Catalog,
-        datacenters: Datacenters | None = None,
-        queries: PreparedQueries | None = None,
-    ) -> None:
-        self._user = settings.user
+    def __init__(self, settings: DnsSettings, catalog: Catalog) -> None:
+        self.settings = settings
         self.counts = DnsCounters()
         self.scheduler = Scheduler(cpu_quota())
-        self._worker = BackgroundWorker(self.scheduler)
-        self.responder = Responder(settings, catalog, self._worker.run, self.counts, queries)
+        self.worker = BackgroundWorker(self.scheduler)
+        self.responder = Responder(settings, catalog, self.worker.run, self.counts)
         self._tcp = TcpEndpoint(self.responder, self.scheduler, self.counts)
         self._udp: list[UdpEndpoint] = []
-        self._mirrors: RemoteCache | None = None
-        if datacenters is not None:
-            self._mirrors = RemoteCache(datacenters.remotes, self._worker.run, self.scheduler.spend)
-            self.responder.enable_remote(datacenters, self._mirrors)
-        self._queries = queries
-        self._queries_task: asyncio.Task[None] | None = None
 
     def watch_users(self, users: UserSource) -> None:
         """Applies the DNS user's permissions now and whenever the users change."""
@@ -63,16 +47,13 @@ class DnsServer:
 
         def denied(client: str, service: ServiceName | None) -> None:
             fields = {} if service is None else service._asdict()
-            log.record(DENIED, ("dns", client, self._user, "none"), "query", DENIED, fields)
+            log.record(DENIED, ("dns", client, self.settings.user, "none"), "query", DENIED, fields)
 
         self.responder.on_denied = denied
 
     async def start(self, udp: Sequence[socket.socket], tcp: Sequence[socket.socket]) -> None:
         """Starts serving on the given bound sockets and takes ownership of them."""
         self.responder.start()
-        if self._queries is not None:
-            loop = asyncio.get_running_loop()
-            self._queries_task = loop.create_task(self._queries.run(), name="prepared queries")
         for each in udp:
             endpoint = UdpEndpoint(each, self.responder, self.scheduler, self.counts)
             self._udp.append(endpoint)
@@ -85,12 +66,7 @@ class DnsServer:
             endpoint.stop()
         self._udp.clear()
         await self._tcp.stop()
-        if self._queries_task is not None:
-            self._queries_task.cancel()
-            await asyncio.wait((self._queries_task,))
-        if self._mirrors is not None:
-            self._mirrors.stop()
-        self._worker.stop()
+        self.worker.stop()
         self.responder.stop()
 
     def collector(self) -> Collector:
@@ -101,5 +77,4 @@ class DnsServer:
             lambda: self.scheduler.spent_s,
             lambda: len(self._tcp.connections),
             lambda: [each.socket.fileno() for each in self._udp],
-            lambda: self._mirrors.watched if self._mirrors is not None else {},
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from kvstore.frontends.dns.limits import ZONE_BYTES_MAX
 from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire
@@ -47,6 +47,13 @@ class DnsSettings:
     """Whether to set TC on UDP responses that omit records. Some clients then retry over TCP, while
     others discard the response."""
 
+    def with_datacenters(self, others: Iterable[str]) -> DnsSettings:
+        """Returns a copy in which Consul-style names may specify these remote datacenters."""
+        if self.consul is None:
+            return self
+        consul = self.consul._replace(others=frozenset(others))
+        return replace(self, zones={**self.zones, consul.wire: consul}, consul=consul)
+
 
 def make_settings(
     zone: str,
@@ -54,16 +61,12 @@ def make_settings(
     ttl_s: int,
     consul_domain: str = "",
     datacenter: str = "dc1",
-    others: Iterable[str] = (),
     own_zone: str = "",
     own_addresses: tuple[bytes, ...] = (),
     user: str = "",
     sets_tc: bool = True,
 ) -> DnsSettings:
-    """Validates the DNS flags. Raises `BadZoneError`.
-
-    `others` are the remote datacenters that Consul-style names may specify.
-    """
+    """Validates the DNS flags. Raises `BadZoneError`."""
     main = Zone(_zone_wire(zone), ZoneKind.SERVICES)
     zones = {each.wire: each for each in (*_REVERSE_ZONES, main)}
     consul = None
@@ -71,10 +74,7 @@ def make_settings(
         own = datacenter.lower()
         if not _DATACENTER.fullmatch(own):
             raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
-        remotes = frozenset(each.lower() for each in others)
-        if own in remotes:
-            raise BadZoneError(f"datacenter {datacenter!r} is configured as both local and remote")
-        consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own, remotes)
+        consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own)
         if consul.wire in zones:
             raise BadZoneError(
                 f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "

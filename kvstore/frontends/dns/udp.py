@@ -16,7 +16,8 @@ from typing import Any
 
 from kvstore.frontends.dns.limits import QUERY_BYTES_MAX, UDP_BATCH_MAX
 from kvstore.frontends.dns.metrics import DnsCounters
-from kvstore.frontends.dns.responder import Deferred, Responder
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.time_budget import Scheduler
 
 _LOG = logging.getLogger(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.frontends.http.authentication import HttpAuthenticator
@@ -28,10 +27,6 @@ class ServerContext:
     hosts: Sequence[str] = ("*",)
     """Allowed Host names, for `kvstore.frontends.http.cross_origin.host_check`."""
     max_request_bytes: int = 1_572_864
-    consul_kv_prefix: str = "/consul/kv/"
-    """The store prefix under which Consul's keys are stored."""
-    datacenters: Datacenters | None = None
-    """The federated datacenters, or None if there are none."""
     parts: Parts = field(default_factory=Parts)
     writing_origins: Collection[str] = ()
     """Origins that may send cross-origin writes. `*` allows all."""

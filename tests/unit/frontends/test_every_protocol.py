@@ -33,7 +33,7 @@ from kvstore.model.instances import Status, consul_status, eureka_status
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as registry
 from kvstore.pb import rpc_pb2 as etcd
-from kvstore.server.dns import bind_dns
+from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import ConsulClient

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.extensions.consul.component import build_consul_settings
 from kvstore.extensions.mesh.component import build_identity_config
 from kvstore.server.config import ServerConfig, build_config
 from kvstore.server.settings import UsageError, read_settings
@@ -345,12 +346,12 @@ def test_consul_and_eureka_flags_are_validated() -> None:
         ("127.0.0.1", 8500),
         ("::1", 8500),
     ]
-    assert (made.extension_urls["listen-eureka"], made.registry_apis.datacenter) == ((), "west")
+    assert (made.extension_urls["listen-eureka"], made.datacenter) == ((), "west")
     assert "an IP address" in error_message("--listen-eureka=example.org:8761")
     assert "twice" in error_message("--listen-eureka=127.0.0.1:1,127.0.0.1:1")
     assert "both use" in error_message("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
     assert "requires a certificate" in error_message("--listen-consul=https://127.0.0.1:8501")
-    assert made.registry_apis.consul_kv_prefix == "/consul/kv/"
+    assert build_consul_settings(read_settings([], {})).kv_prefix == b"/consul/kv/"
     for prefix in ("", "/", "/kvstore/x/"):
         assert "reserved prefix" in error_message(f"--consul-kv-prefix={prefix}")
     assert "must be a DNS label" in error_message("--datacenter=")

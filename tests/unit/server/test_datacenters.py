@@ -7,10 +7,13 @@ from pathlib import Path
 import aiohttp
 import dns.asyncquery
 import dns.message
+import dns.rcode
 import pytest
 
+from kvstore.extensions.consul.component import build_datacenters
 from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
 from kvstore.server import daemon
+from kvstore.server.settings import read_settings
 from tests.support.fake_consul import fake_consul
 from tests.support.servers import free_ports
 from tests.unit.server.in_process import Log, run
@@ -24,9 +27,14 @@ CONSUL = "--listen-consul=127.0.0.1:8500"
 DC2 = "--remote-datacenter=dc2=http://10.0.0.2:8500,dc3=https://c.example:8501,dc2=http://10.0.0.3:8500"
 
 
+def remotes(*flags: str) -> DatacentersSettings | None:
+    settings = read_settings(flags, {})
+    return build_datacenters(settings, settings.text("datacenter"))
+
+
 def test_remote_datacenter_flags_are_parsed() -> None:
-    assert config().registry_apis.remotes is None
-    made = config(
+    assert remotes() is None
+    made = remotes(
         DC2,
         DNS,
         "--datacenter=West",
@@ -34,7 +42,7 @@ def test_remote_datacenter_flags_are_parsed() -> None:
         "--remote-datacenter-ca-file=ca.pem",
         "--remote-datacenter-token-file=dc2=/token",
     )
-    assert made.registry_apis.remotes == DatacentersSettings(
+    assert made == DatacentersSettings(
         own="West",
         urls={
             "dc2": ("http://10.0.0.2:8500", "http://10.0.0.3:8500"),
@@ -44,9 +52,9 @@ def test_remote_datacenter_flags_are_parsed() -> None:
         ca_file="ca.pem",
         token_files={"dc2": "/token"},
     )
-    consul = made.dns.settings.zones[b"\6consul\0"]
-    assert (consul.datacenter, consul.others) == ("west", {"dc2", "dc3"})
-    nearest = config(DC2, DNS, "--failover-datacenters=nearest").registry_apis.remotes
+    consul = config(DC2, DNS, "--datacenter=West").dns.settings.zones[b"\6consul\0"]
+    assert consul.datacenter == "west"
+    nearest = remotes(DC2, DNS, "--failover-datacenters=nearest")
     assert nearest is not None
     assert nearest.failover == (NEAREST,)
 
@@ -101,6 +109,9 @@ def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> Non
                 assert (await answer.json())[0]["Service"]["Address"] == "10.2.0.1"
             dns_response = await dns.asyncquery.udp(query, host, timeout=5, port=int(dns_port))
             assert [str(each) for each in dns_response.answer[0]] == ["10.2.0.1"]
+            query = dns.message.make_query("web.service.DC2.consul", "A")
+            dns_response = await dns.asyncquery.udp(query, host, timeout=5, port=int(dns_port))
+            assert [str(each) for each in dns_response.answer[0]] == ["10.2.0.1"]
             async with session.get(f"http://{http}/metrics") as answer:
                 text = await answer.text()
         assert 'kvstore_datacenter_requests_total{datacenter="dc2",outcome="answered"}' in text
@@ -115,8 +126,32 @@ def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> Non
     assert run(log, tmp_path / "d", *flags, visit=visit) == 0
 
 
-def test_startup_fails_with_a_missing_ca_file(log: Log, tmp_path: Path) -> None:
-    file = f"--remote-datacenter-ca-file={tmp_path}/none"
-    flags = ("--remote-datacenter=dc2=https://127.0.0.1:1", "--listen-consul=127.0.0.1:0", file)
-    assert run(log, tmp_path / "d", *flags) == 2
-    assert f"{tmp_path}/none does not exist" in log.text
+def test_dns_serves_prepared_queries_without_the_consul_api(log: Log, tmp_path: Path) -> None:
+    async def create(log: Log) -> None:
+        (consul,) = log.field(daemon.READY_LINE, "consul")
+        service = {"Node": "n1", "Address": "10.0.0.1", "Service": {"Service": "web", "Port": 80}}
+        query = {"Name": "front", "Service": {"Service": "web"}}
+        async with aiohttp.ClientSession(f"http://{consul}", raise_for_status=True) as session:
+            await session.put("/v1/catalog/register", json=service)
+            await session.post("/v1/query", json=query)
+
+    async def resolve(log: Log) -> None:
+        host, _, port = log.field(daemon.READY_LINE, "dns")[0].partition(":")
+        query = dns.message.make_query("front.query.consul", "A")
+        while True:
+            response = await dns.asyncquery.udp(query, host, timeout=5, port=int(port))
+            if response.rcode() != dns.rcode.SERVFAIL:  # the queries are still loading
+                break
+        assert [str(each) for each in response.answer[0]] == ["10.0.0.1"]
+
+    assert run(log, tmp_path, "--listen-consul=127.0.0.1:0", visit=create) == 0
+    log.records.clear()
+    assert run(log, tmp_path, "--listen-dns=127.0.0.1:0", visit=resolve) == 0
+
+
+def test_unusable_files_are_rejected_before_the_member_starts(tmp_path: Path) -> None:
+    missing = tmp_path / "none"
+    message = error_message(DC2, CONSUL, f"--remote-datacenter-ca-file={missing}")
+    assert f"{missing} does not exist" in message
+    message = error_message(DC2, DNS, f"--remote-datacenter-token-file=dc2={missing}")
+    assert f"cannot read {missing}" in message

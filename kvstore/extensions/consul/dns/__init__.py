@@ -1,1 +1,40 @@
-"""The DNS names that need Consul's prepared queries or other datacenters."""
+"""The DNS names that need Consul's prepared queries or other datacenters.
+
+Every member with --listen-dns serves them, even without Consul's API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
+from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.dns.remote_cache import RemoteCache
+from kvstore.extensions.consul.federation.datacenters import Datacenters
+from kvstore.frontends.dns.server import DnsServer
+from kvstore.server.component import ComponentContext
+
+
+@asynccontextmanager
+async def serving_names(server: DnsServer, context: ComponentContext) -> AsyncIterator[None]:
+    """Adds the sources of these names to a DNS server, and keeps them up to date."""
+    responder = server.responder
+    responder.queries = queries = PreparedQueries(
+        context.node, context.registry.catalog, context.host
+    )
+    cache = None
+    if datacenters := context.api.parts.get(Datacenters):
+        cache = RemoteCache(datacenters.remotes, server.worker.run, server.scheduler.spend)
+        context.metrics.registry.register(cache)
+        may_read = responder.authorized_catalog.may_read
+        responder.enable_remote(RemoteAnswerBuilder(server.settings, datacenters, cache, may_read))
+    watching = asyncio.create_task(queries.run(), name="prepared queries")
+    try:
+        yield
+    finally:
+        if cache is not None:
+            cache.stop()
+        watching.cancel()
+        await asyncio.wait((watching,))

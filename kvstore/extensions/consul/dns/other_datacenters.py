@@ -13,16 +13,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from random import getrandbits
 from typing import Final
 
 from dns.rcode import Rcode
 
-from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteDependency, RemoteService
+from kvstore.extensions.consul.dns.query_execution import QueryExecution
+from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer, Instances, Services
+from kvstore.frontends.dns.dependencies import CombinedDependency
 from kvstore.frontends.dns.limits import REMOTE_STALE_TTL_S
+from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.names import NameKind, ParsedName, address_of_label
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.model.foreign_names import label_of
@@ -52,63 +56,67 @@ class _SingleServiceCatalog(Services):
 
 
 class RemoteAnswerBuilder:
-    """Builds answers from the remote service cache."""
+    """Builds answers from the remote service cache. It is DNS's `RemoteSource`."""
 
     def __init__(
         self,
         settings: DnsSettings,
         datacenters: Datacenters,
-        mirrors: RemoteCache,
+        cache: RemoteCache,
         may_read: Callable[[ServiceName], bool],
     ) -> None:
         """`may_read` returns whether DNS may expose a service."""
         self._settings = settings
         self._stale_settings = replace(settings, ttl_s=min(settings.ttl_s, REMOTE_STALE_TTL_S))
-        self._datacenters = datacenters
-        self._mirrors = mirrors
+        self._federation = datacenters
+        self._cache = cache
+        self.datacenters = cache.remotes.keys()
         self._may_read = may_read
 
     def answer(
         self, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
-    ) -> DnsAnswer | RemoteService | None:
-        """Builds the answer for a name in a remote datacenter.
-
-        Returns the cache entry if the query must wait for it, or None if no data is available.
-        """
-        remote = self._mirrors.remotes[parsed.datacenter]
+    ) -> DnsAnswer | Deferred | None:
+        """Builds the answer for a name in a remote datacenter."""
+        remote = self._cache.remotes[parsed.datacenter]
         if parsed.target is NameKind.QUERY:
             query = ServiceName(DEFAULT_NAMESPACE, parsed.detail)
-            mirror = self._mirrors.lookup(remote, query, is_query=True)
-            parsed = self._found(mirror, parsed)
+            entry = self._cache.lookup(remote, query, is_query=True)
+            parsed = self._found(entry, parsed)
         else:
-            mirror = self._mirrors.lookup(remote, _remote_service_name(parsed))
-        if mirror.waiters is not None:
-            return mirror
-        answer = self._build(mirror, parsed, owner, kind, page_seed)
+            entry = self._cache.lookup(remote, _remote_service_name(parsed))
+        if entry.waiters is not None:
+            return self._defer(entry)
+        answer = self._build(entry, parsed, owner, kind, page_seed)
         if answer is not None:
-            answer.basis = RemoteDependency((mirror,))
+            answer.basis = entry
         return answer
 
-    def _found(self, mirror: RemoteService, parsed: ParsedName) -> ParsedName:
+    def _defer(self, entry: RemoteService) -> Deferred | None:
+        """Makes the query wait for the entry, unless too many queries are waiting."""
+        if self._cache.is_full:
+            return None
+        return Deferred(entry.name, partial(self._cache.wait, entry))
+
+    def _found(self, entry: RemoteService, parsed: ParsedName) -> ParsedName:
         """Returns `parsed` with the service that a remote prepared query selected. The service is
         None if the query does not exist or DNS may not expose the service."""
-        written = mirror.found.service if mirror.found is not None else ""
+        written = entry.found.service if entry.found is not None else ""
         service = ServiceName(DEFAULT_NAMESPACE, label_of(written)) if written else None
         readable = service is not None and self._may_read(service)
         return parsed._replace(service=service if readable else None)
 
-    def failover_targets(
+    def _failover_targets(
         self, parsed: ParsedName, service: Instances | None
     ) -> list[RemoteDatacenter]:
         """Returns the datacenters to fail over to, in order, for a name with no local result."""
-        if parsed.query is not None:
-            return parsed.query.failover_targets(self._datacenters)
-        return self._datacenters.failover() if self._may_fail_over(parsed, service) else []
+        if isinstance(parsed.query, QueryExecution):
+            return parsed.query.failover_targets(self._federation)
+        return self._federation.failover() if self._may_fail_over(parsed, service) else []
 
     def _may_fail_over(self, parsed: ParsedName, service: Instances | None) -> bool:
         if parsed.service is None or parsed.service.namespace != DEFAULT_NAMESPACE:
             return False
-        if not self._datacenters.fails_over:
+        if not self._federation.fails_over:
             return False
         if parsed.target is NameKind.INSTANCE:
             # SRV targets have this form.
@@ -120,52 +128,55 @@ class RemoteAnswerBuilder:
     def fail_over(
         self,
         local_answer: DnsAnswer,
-        remotes: Sequence[RemoteDatacenter],
+        local_service: Instances | None,
         parsed: ParsedName,
         owner: bytes,
         kind: int,
-        page_seed: int,
-    ) -> DnsAnswer | RemoteService:
+    ) -> DnsAnswer | Deferred | None:
         """Returns the answer from the first datacenter that has one, or `local_answer`.
 
         Cached answers take precedence, so a query waits for a datacenter only if no other has an
         answer. Fresh data takes precedence over stale data.
         """
-        mirrors: list[RemoteService] = []
+        remotes = self._failover_targets(parsed, local_service)
+        if not remotes:
+            return local_answer
+        entries: list[RemoteService] = []
         pending: RemoteService | None = None
         stale: DnsAnswer | None = None
         for remote in remotes:
-            mirror = self._mirrors.lookup(remote, _remote_service_name(parsed))
-            mirrors.append(mirror)
-            if mirror.waiters is not None:
-                pending = pending or mirror
+            entry = self._cache.lookup(remote, _remote_service_name(parsed))
+            entries.append(entry)
+            if entry.waiters is not None:
+                pending = pending or entry
                 continue
             remote_name = parsed.in_datacenter(remote.name.lower())
-            answer = self._build(mirror, remote_name, owner, kind, page_seed)
+            answer = self._build(entry, remote_name, owner, kind, local_answer.page_seed)
             if answer is None or answer.rcode is not Rcode.NOERROR:
                 continue
-            if mirror.is_fresh:
+            if entry.is_fresh:
                 found = answer
                 break
             stale = stale or answer
         else:
             if stale is None and pending is not None:
-                return pending
+                return self._defer(pending)
             found = stale or local_answer
-        found.basis = RemoteDependency(mirrors, parsed.service)
+        # The answer is valid only while the local service has no healthy instance.
+        found.basis = CombinedDependency(parsed.service, *entries)
         # Do not cache: a preferred datacenter may have responded by the next query.
-        found.uncacheable = found.uncacheable or any(each.instances is None for each in mirrors)
+        found.uncacheable = found.uncacheable or any(each.instances is None for each in entries)
         return found
 
     def _build(
-        self, mirror: RemoteService, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
+        self, entry: RemoteService, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
     ) -> DnsAnswer | None:
-        if mirror.instances is None:
+        if entry.instances is None:
             return None
-        settings = self._settings if mirror.is_fresh else self._stale_settings
-        if mirror.is_fresh and mirror.found is not None and mirror.found.ttl_s is not None:
-            settings = replace(settings, ttl_s=mirror.found.ttl_s)
-        catalog = _SingleServiceCatalog(mirror.instances, mirror.version)
+        settings = self._settings if entry.is_fresh else self._stale_settings
+        if entry.is_fresh and entry.found is not None and entry.found.ttl_s is not None:
+            settings = replace(settings, ttl_s=entry.found.ttl_s)
+        catalog = _SingleServiceCatalog(entry.instances, entry.version)
         answer = AnswerBuilder(settings, catalog, lambda _: (), getrandbits).answer(
             parsed, owner, kind, page_seed
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvstore.extensions.consul.dns.query_execution import Checks, QueryExecution
+from kvstore.extensions.consul.dns.query_execution import QueryExecution
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
@@ -34,13 +34,13 @@ from kvstore.store.node.node import Node
 
 
 class PreparedQueries:
-    """One member's copy of the prepared queries. The caller must start `run`."""
+    """One member's copy of the prepared queries. It is DNS's `QuerySource`. The caller must start
+    `run`."""
 
-    def __init__(self, node: Node, catalog: Catalog, checks: Checks, host: str = "") -> None:
+    def __init__(self, node: Node, catalog: Catalog, host: str = "") -> None:
         """`host` is the node name used for clients on this host."""
         self._node = node
         self._catalog = catalog
-        self._checks = checks
         self._host = host or "127.0.0.1"
         self._queries: dict[bytes, Query] = {}
         self.version = 0
@@ -69,12 +69,13 @@ class PreparedQueries:
 
     # ---- resolution ----------------------------------------------------------------------
 
-    def resolve(self, parsed: ParsedName, client: str) -> ParsedName:
-        """Returns `parsed` with the service that its prepared query selects, or unchanged if the
-        query does not exist.
+    def current_version(self) -> int:
+        return self.version
 
-        `client` is the client's address.
-        """
+    def resolve(self, parsed: ParsedName, client: str) -> ParsedName | None:
+        """Returns `parsed` with the service that its prepared query selects, if there is one."""
+        if not self.version:
+            return None
         query = find_query(self._queries.values(), parsed.detail)
         if query is None:
             return parsed
@@ -89,7 +90,5 @@ class PreparedQueries:
         return parsed._replace(
             service=ServiceName(DEFAULT_NAMESPACE, label_of(service_name)),
             original_name=service_name,
-            query=QueryExecution(
-                query, near, self._catalog.table(NODES_PREFIX).by_name, self._checks
-            ),
+            query=QueryExecution(query, near, self._catalog.table(NODES_PREFIX).by_name),
         )

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvstore.base.go_values import json_object
+from kvstore.extensions.consul.check_states import checks_of
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.model.prepared_queries import (
@@ -16,46 +17,32 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.model.services import service_of
+from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.model.instances import Instance, consul_data, consul_status, node_of
 
 NODE_META: Final = "node_meta"
 """The key in a remote instance's `extra` that holds the metadata of its node."""
 
-Checks = Callable[[Instance, bytes], Iterable[tuple[str, str]]]
-"""Returns the ID and state of each check of an instance and its node, given the node's stored
-record."""
-
 
 class QueryExecution:
-    """A prepared query being executed."""
+    """A prepared query being executed. It is DNS's `QuerySelection`."""
 
-    def __init__(
-        self,
-        query: Query,
-        near: str,
-        nodes: Mapping[str, tuple[bytes, bytes]],
-        checks: Checks,
-    ) -> None:
+    def __init__(self, query: Query, near: str, nodes: Mapping[str, tuple[bytes, bytes]]) -> None:
         service = self._service = query["Service"]
         selector = self._selector = QuerySelector(service)
         self.near = near
-        """The node whose instances come first, or ""."""
         self.ttl_s = ttl_s_of(query)
-        """The query's DNS TTL, or None if it sets none."""
         self.is_for_client = service["Near"] in CLIENT_NODE_ALIASES
-        """Whether the answer depends on the client's address."""
         self.depends_on_nodes = bool(selector.node_meta or selector.ignored)
-        """Whether the answer depends on node records."""
         self._nodes = nodes
         self._metas: dict[str, Mapping[str, str]] = {}
-        self._checks = checks
 
     def matches(self, instance: Instance) -> bool:
         """Returns whether the query selects this instance. Expensive conditions are evaluated
         last."""
         selector = self._selector
         if selector.ignored:
-            checks = self._checks(instance, self._node(instance))
+            checks = consul_checks(instance, self._node(instance))
             if not all(selector.accepts_state(state, id_) for id_, state in checks):
                 return False
         elif not selector.accepts_state(consul_status(instance.status)):
@@ -102,3 +89,12 @@ def _tags(instance: Instance) -> Iterable[str]:
 def _meta_in(node: bytes) -> Mapping[str, str]:
     meta = json_object(node).get("meta")
     return meta if isinstance(meta, dict) else {}
+
+
+def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
+    """Returns the ID and status of each check that the Consul API reports for an instance.
+
+    `node` is the stored record of the instance's node.
+    """
+    checks = (*ConsulNode.decode("", node, 0, 0).check_states(), *checks_of(instance))
+    return [(each.definition.id, each.status) for each in checks]

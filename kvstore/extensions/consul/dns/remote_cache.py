@@ -28,11 +28,13 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from kvstore.extensions.consul.dns.query_execution import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
@@ -101,6 +103,11 @@ class RemoteService:
         self.used_at = 0.0
         self.task: asyncio.Task[None] | None = None
 
+    def current_version(self) -> int:
+        """Returns `version`, and marks the entry as recently used."""
+        self.used_at = asyncio.get_running_loop().time()
+        return self.version
+
     def update(
         self,
         instances: Sequence[Instance] | None,
@@ -115,16 +122,7 @@ class RemoteService:
             self.version = next(_versions)
 
 
-@dataclass(frozen=True, slots=True)
-class RemoteDependency:
-    """The cached state on which an answer from other datacenters depends."""
-
-    mirrors: Sequence[RemoteService]
-    service: ServiceName | None = None
-    """The local service, if the answer is valid only while it has no healthy instance."""
-
-
-class RemoteCache:
+class RemoteCache(Collector):
     """One member's cache of remote services. Look up entries with `lookup`, and call `stop` at
     shutdown."""
 
@@ -136,7 +134,7 @@ class RemoteCache:
         """Remote datacenters by DNS label."""
         self._run = run
         self._spend = spend
-        self._mirrors: dict[tuple[str, ServiceName, bool], RemoteService] = {}
+        self._entries: dict[tuple[str, ServiceName, bool], RemoteService] = {}
         self._watched: Counter[str] = Counter()
         self._watched_instances = 0
         self._waiting = 0
@@ -147,38 +145,44 @@ class RemoteCache:
         """Number of watched services by datacenter."""
         return {each.name: self._watched[each.name] for each in self.remotes.values()}
 
+    def collect(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily(
+            "kvstore_dns_mirrored_services",
+            "Number of watched services in other datacenters.",
+            labels=["datacenter"],
+        )
+        for datacenter, services in self.watched.items():
+            family.add_metric([datacenter], services)
+        yield family
+
     def lookup(
         self, remote: RemoteDatacenter, name: ServiceName, *, is_query: bool = False
     ) -> RemoteService:
         """Returns the entry for a service or prepared query, and starts fetching it if it is
         new."""
         key = remote.name, name, is_query
-        mirror = self._mirrors.get(key)
-        if mirror is None:
-            mirror = RemoteService(remote, name, RemoteQueryResult() if is_query else None)
-            unwatched = len(self._mirrors) - self._watched.total()
+        entry = self._entries.get(key)
+        if entry is None:
+            entry = RemoteService(remote, name, RemoteQueryResult() if is_query else None)
+            unwatched = len(self._entries) - self._watched.total()
             if remote.is_unreachable or unwatched >= limits.REMOTE_UNWATCHED_MAX:
                 if remote.is_unreachable:
                     remote.probe_soon()
-                mirror.waiters = None
-                return mirror
-            self._mirrors[key] = mirror
+                entry.waiters = None
+                return entry
+            self._entries[key] = entry
             self._spend(limits.REMOTE_LOOKUP_COST_S)
             loop = asyncio.get_running_loop()
-            mirror.task = loop.create_task(self._watch(mirror))
-            loop.call_later(limits.REMOTE_FIRST_WAIT_S, self._wake, mirror)
-        return self.touch(mirror)
+            entry.task = loop.create_task(self._watch(entry))
+            loop.call_later(limits.REMOTE_FIRST_WAIT_S, self._wake, entry)
+        entry.used_at = asyncio.get_running_loop().time()
+        return entry
 
-    def touch(self, mirror: RemoteService) -> RemoteService:
-        """Marks the entry as recently used."""
-        mirror.used_at = asyncio.get_running_loop().time()
-        return mirror
-
-    def wait(self, mirror: RemoteService, callback: Callable[[], None]) -> None:
+    def wait(self, entry: RemoteService, callback: Callable[[], None]) -> None:
         """Calls `callback` when the first fetch completes or the wait times out."""
-        assert mirror.waiters is not None
+        assert entry.waiters is not None
         self._waiting += 1
-        mirror.waiters.append(callback)
+        entry.waiters.append(callback)
 
     @property
     def is_full(self) -> bool:
@@ -187,14 +191,14 @@ class RemoteCache:
 
     def stop(self) -> None:
         """Cancels all watches and clears the cache."""
-        for mirror in list(self._mirrors.values()):
-            if mirror.task is not None:
-                mirror.task.cancel()
-        self._mirrors.clear()
+        for entry in list(self._entries.values()):
+            if entry.task is not None:
+                entry.task.cancel()
+        self._entries.clear()
 
     # ---- watching a service --------------------------------------------------------------
 
-    async def _watch(self, mirror: RemoteService) -> None:
+    async def _watch(self, entry: RemoteService) -> None:
         """Keeps an entry up to date for as long as it is in use."""
         loop = asyncio.get_running_loop()
         index = 0
@@ -203,85 +207,83 @@ class RemoteCache:
         """This entry's contribution to the total of watched instances, or -1 if it is not
         watched."""
         try:
-            while loop.time() - mirror.used_at < limits.REMOTE_IDLE_S:
+            while loop.time() - entry.used_at < limits.REMOTE_IDLE_S:
                 try:
-                    index, instances, found = await self._fetch(mirror, index)
+                    index, instances, found = await self._fetch(entry, index)
                 except (OSError, ValueError) as error:
-                    if not mirror.remote.is_unreachable:
-                        self._log_error(mirror, str(error))
+                    if not entry.remote.is_unreachable:
+                        self._log_error(entry, str(error))
                     index = 0
-                    if mirror.instances is None or (
+                    if entry.instances is None or (
                         loop.time() - fetched_at > limits.REMOTE_MAX_STALE_S
                     ):
-                        mirror.update(None)
+                        entry.update(None)
                         break
-                    mirror.update(mirror.instances, is_fresh=False)
-                    self._wake(mirror)
+                    entry.update(entry.instances, is_fresh=False)
+                    self._wake(entry)
                     await asyncio.sleep(limits.REMOTE_RETRY_S)
                     continue
                 fetched_at = loop.time()
-                self._last_errors.pop(mirror.remote.name, None)
-                mirror.update(instances, found)
-                self._wake(mirror)
+                self._last_errors.pop(entry.remote.name, None)
+                entry.update(instances, found)
+                self._wake(entry)
                 if counted < 0:
-                    can_watch = index or mirror.found is not None
-                    if not can_watch or not self._has_capacity(mirror, instances):
+                    can_watch = index or entry.found is not None
+                    if not can_watch or not self._has_capacity(entry, instances):
                         break
-                    self._watched[mirror.remote.name] += 1
+                    self._watched[entry.remote.name] += 1
                     counted = 0
                 self._watched_instances += len(instances) - counted
                 counted = len(instances)
                 await asyncio.sleep(
-                    limits.REMOTE_POLL_DELAY_S
-                    if mirror.found is None
-                    else limits.REMOTE_UNWATCHED_S
+                    limits.REMOTE_POLL_DELAY_S if entry.found is None else limits.REMOTE_UNWATCHED_S
                 )
             else:
                 return
-            self._wake(mirror)
+            self._wake(entry)
             await asyncio.sleep(limits.REMOTE_UNWATCHED_S)
         finally:
             if counted >= 0:
-                self._watched[mirror.remote.name] -= 1
+                self._watched[entry.remote.name] -= 1
                 self._watched_instances -= counted
-            self._mirrors.pop((mirror.remote.name, mirror.name, mirror.found is not None), None)
+            self._entries.pop((entry.remote.name, entry.name, entry.found is not None), None)
             # Cached responses still refer to the entry. Invalidate them and release the instances.
-            mirror.instances = None
-            mirror.version = next(_versions)
+            entry.instances = None
+            entry.version = next(_versions)
 
-    def _has_capacity(self, mirror: RemoteService, instances: Sequence[Instance]) -> bool:
+    def _has_capacity(self, entry: RemoteService, instances: Sequence[Instance]) -> bool:
         """Returns whether the service has instances and can be watched within the limits."""
         return (
             bool(instances)
-            and self._watched[mirror.remote.name] < limits.REMOTE_WATCHED_MAX
+            and self._watched[entry.remote.name] < limits.REMOTE_WATCHED_MAX
             and self._watched_instances + len(instances) <= limits.REMOTE_WATCHED_INSTANCES_MAX
         )
 
     async def _fetch(
-        self, mirror: RemoteService, index: int
+        self, entry: RemoteService, index: int
     ) -> tuple[int, Sequence[Instance], RemoteQueryResult | None]:
         """Blocks until the index changes, then returns it with the instances. Prepared queries
         return immediately with index 0.
 
         Raises OSError, or ValueError for an invalid response.
         """
-        name = quote(mirror.name.service, safe="")
-        if mirror.found is not None:
+        name = quote(entry.name.service, safe="")
+        if entry.found is not None:
             path = f"query/{name}/execute?limit={limits.ANSWER_INSTANCES_MAX}&"
             try:
-                _, body = await self._get(mirror.remote, path, limits.REMOTE_TIMEOUT_S)
+                _, body = await self._get(entry.remote, path, limits.REMOTE_TIMEOUT_S)
             except _RemoteStatusError as error:
                 if error.status != HTTPStatus.NOT_FOUND:
                     raise
                 return 0, (), RemoteQueryResult()
-            found, instances = await self._run_to_end(read_query_result(body, mirror.name))
+            found, instances = await self._run_to_end(read_query_result(body, entry.name))
             return 0, _in_order(instances), found
         path, timeout_s = f"health/service/{name}?", limits.REMOTE_TIMEOUT_S
         if index:
             path += f"index={index}&wait={limits.REMOTE_BLOCKING_WAIT_S}s&"
             timeout_s = limits.REMOTE_BLOCKING_WAIT_S * 1.1 + limits.REMOTE_FIRST_WAIT_S
-        response_headers, body = await self._get(mirror.remote, path, timeout_s)
-        instances = await self._run_to_end(read_instances(body, mirror.name))
+        response_headers, body = await self._get(entry.remote, path, timeout_s)
+        instances = await self._run_to_end(read_instances(body, entry.name))
         text = response_headers.get("x-consul-index", "")
         newest = int(text) if text.isascii() and text.isdigit() and len(text) <= 20 else 0
         return newest if newest >= index else 0, _in_order(instances), None
@@ -319,16 +321,16 @@ class RemoteCache:
         self._run(steps())
         return await done
 
-    def _log_error(self, mirror: RemoteService, text: str) -> None:
+    def _log_error(self, entry: RemoteService, text: str) -> None:
         """Logs an error unless it repeats the previous one for this datacenter."""
-        remote = mirror.remote
+        remote = entry.remote
         if self._last_errors.get(remote.name) != text:
             self._last_errors[remote.name] = text
             _LOG.warning("DNS lookup in datacenter %s failed: %s", remote.name, text)
 
-    def _wake(self, mirror: RemoteService) -> None:
+    def _wake(self, entry: RemoteService) -> None:
         """Resumes the queries that are waiting for this entry."""
-        waiters, mirror.waiters = mirror.waiters, None
+        waiters, entry.waiters = entry.waiters, None
         if waiters:
             self._run(self._resume_waiters(waiters))
 

@@ -35,7 +35,7 @@ class TlsContextLoader:
         """Returns the current context. Raises `UnusableFileError`."""
         signature = self._stat()
         if self._context is None or signature != self._file_signature:
-            self._context = await asyncio.to_thread(self._read)
+            self._context = await asyncio.to_thread(self.load)
             self._file_signature = signature
         return self._context
 
@@ -48,7 +48,8 @@ class TlsContextLoader:
             return (0,)
         return found.st_ino, found.st_size, found.st_mtime_ns
 
-    def _read(self) -> ssl.SSLContext:
+    def load(self) -> ssl.SSLContext:
+        """Builds a new context, and blocks meanwhile. Raises `UnusableFileError`."""
         from kvstore.security.credentials import client_context
         from kvstore.security.pem_files import BadFileError, read_authorities
 
@@ -61,10 +62,11 @@ class TlsContextLoader:
 
 async def read_token(path: str) -> str:
     """Reads a token file, or returns "" if `path` is empty. Raises `UnusableFileError`."""
-    return await asyncio.to_thread(_read_token, path) if path else ""
+    return await asyncio.to_thread(load_token, path) if path else ""
 
 
-def _read_token(path: str) -> str:
+def load_token(path: str) -> str:
+    """Reads a token file, and blocks meanwhile. Raises `UnusableFileError`."""
     try:
         with Path(path).open("rb") as file:
             token = file.read(_TOKEN_BYTES_MAX).decode("ascii").strip()

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.extensions.consul.federation.credentials import TlsContextLoader
+from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
 from kvstore.extensions.consul.federation.limits import MEASURE_INTERVAL_S
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
@@ -22,6 +22,7 @@ class Datacenters(Collector):
     def __init__(self, settings: DatacentersSettings) -> None:
         self.own = settings.own
         self._failover = settings.failover
+        self._settings = settings
         self._trust = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
             url.startswith("https:") for urls in settings.urls.values() for url in urls
@@ -33,6 +34,13 @@ class Datacenters(Collector):
         """Remote datacenters by name."""
         self._measured_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
+
+    def check_files(self) -> None:
+        """Reads the CA and token files without an event loop. Raises `UnusableFileError`."""
+        if self._uses_tls and self._settings.ca_file:
+            self._trust.load()
+        for path in self._settings.token_files.values():
+            load_token(path)
 
     async def open(self) -> None:
         """Loads the configured CA and token files. Raises `UnusableFileError`."""

@@ -11,6 +11,8 @@ from unittest.mock import patch
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import get, put
@@ -152,7 +154,9 @@ async def test_keys_of_any_characters(tmp_path: Path) -> None:
 
 @on_loop
 async def test_keys_are_shared_with_etcd_api(tmp_path: Path) -> None:
-    async with http_frontends(tmp_path, make_app, consul_kv_prefix="/elsewhere/") as frontends:
+    async with http_frontends(
+        tmp_path, make_app, parts=Parts(ConsulSettings(b"/elsewhere/"))
+    ) as frontends:
         node = next(iter(frontends.world.nodes.by_name.values()))
         assert await write(frontends, "app/db?flags=3")
         (kv,) = (await get(node, b"/elsewhere/app/db")).kvs

@@ -12,11 +12,9 @@ import dns.rcode
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.settings import DatacentersSettings
-from kvstore.frontends.dns.server import DnsServer
-from kvstore.frontends.dns.settings import make_settings
-from kvstore.server.dns import bind_dns
-from kvstore.server.urls import ListenUrl
+from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.frontends import Frontends, http_frontends
+from tests.unit.frontends.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
@@ -36,19 +34,14 @@ async def test_two_clusters(tmp_path: Path) -> None:
     async with http_frontends(tmp_path / "dc2", make_app, datacenter="dc2") as far:
         urls = {"dc2": tuple(far.urls.values())}
         datacenters = Datacenters(DatacentersSettings("dc1", urls, ("dc2",)))
-        async with http_frontends(tmp_path / "dc1", make_app, datacenters=datacenters) as near:
+        async with http_frontends(tmp_path / "dc1", make_app, parts=Parts(datacenters)) as near:
             await register(far, "10.2.0.1", Tags=["blue"])
-            settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", others=urls)
             (here,) = near.world.registries.values()
-            server = DnsServer(settings, here.catalog, datacenters)
-            bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
-            await server.start(bound.udp, bound.tcp)
-            client = DnsClient(server, bound.udp[0].getsockname()[1])
             try:
-                await by_http(near, far)
-                await by_dns(near, far, client)
+                async with serving_dns(here, datacenters) as client:
+                    await by_http(near, far)
+                    await by_dns(near, far, client)
             finally:
-                await server.stop()
                 await datacenters.close()
 
 

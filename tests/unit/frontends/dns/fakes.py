@@ -9,7 +9,8 @@ import dns.message
 import dns.rrset
 
 from kvstore.frontends.dns.metrics import DnsCounters
-from kvstore.frontends.dns.responder import Deferred, Responder
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import (

@@ -21,7 +21,6 @@ from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
 from kvstore.model.instances import Instance
-from kvstore.server.dns import consul_checks
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_consul_services import service
 from tests.unit.frontends.dns.test_other_datacenters import datacenter_setup
@@ -67,14 +66,14 @@ def alias(name: str, *targets: str) -> list[Instance]:
 def serving(catalog: Sequence[Instance], **settings: Any) -> ResponderHarness:
     """Returns a responder that has the prepared queries `all` and `near`."""
     harness = ResponderHarness(FakeCatalog(*catalog), **settings)
-    queries = PreparedQueries(None, harness.catalog, consul_checks)  # type: ignore[arg-type]
+    queries = PreparedQueries(None, harness.catalog)  # type: ignore[arg-type]
     for name, near in (("all", ""), ("near", "n1")):
         fields = {"ID": name, "Name": name, "Service": {"Service": "web", "Near": near}}
         query = stored_query(json.dumps(fields).encode())
         assert query is not None
         queries._queries[name.encode()] = query
     queries.version = 1
-    harness.responder._queries = queries
+    harness.responder.queries = queries
     return harness
 
 

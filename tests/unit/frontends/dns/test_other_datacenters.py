@@ -12,17 +12,19 @@ import dns.rcode
 import pytest
 from aiohttp import web
 
+from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.limits import PROBE_INTERVAL_S
 from kvstore.extensions.consul.federation.settings import DatacentersSettings
 from kvstore.frontends.dns import limits
-from kvstore.frontends.dns.responder import Deferred
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName
-from kvstore.server.dns import bind_dns
+from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url
 from tests.support.servers import free_ports
@@ -37,14 +39,19 @@ THERE = "payment.service.dc2.consul"
 OURS = "payment.default.svc.kv.local"
 
 
+def enable_remote(responder: Responder, datacenters: Datacenters, cache: RemoteCache) -> None:
+    may_read = responder.authorized_catalog.may_read
+    responder.enable_remote(RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read))
+
+
 class RemoteHarness(ResponderHarness):
     """A test responder that waits for deferred queries and retries them."""
 
     def __init__(self, shelf: FakeCatalog, datacenters: Datacenters, **settings: Any) -> None:
-        super().__init__(shelf, others=datacenters.remotes, **settings)
+        super().__init__(shelf, **settings)
         self.spent: list[float] = []
-        self.mirrors = RemoteCache(datacenters.remotes, self._run_inline, self.spent.append)
-        self.responder.enable_remote(datacenters, self.mirrors)
+        self.cache = RemoteCache(datacenters.remotes, self._run_inline, self.spent.append)
+        enable_remote(self.responder, datacenters, self.cache)
 
     def _run_inline(self, work: Iterator[None]) -> None:
         for _ in work:
@@ -81,7 +88,7 @@ async def datacenter_setup(
         try:
             yield desk, dc2, dc3
         finally:
-            desk.mirrors.stop()
+            desk.cache.stop()
             await datacenters.close()
 
 
@@ -196,10 +203,10 @@ async def test_remote_service_is_watched_while_in_use() -> None:
         dc2.put("payment")
         await until(lambda: dc2.waiting == 1 and dc2.count("payment") == 4)
         assert (await desk.resolve(THERE)).startswith("NXDOMAIN")
-        assert desk.mirrors.watched == {"dc2": 1, "dc3": 0}
+        assert desk.cache.watched == {"dc2": 1, "dc3": 0}
         await asyncio.sleep(limits.REMOTE_IDLE_S + 2 * limits.REMOTE_BLOCKING_WAIT_S)
-        assert (desk.mirrors.watched, dc2.waiting) == ({"dc2": 0, "dc3": 0}, 0)
-        assert not desk.mirrors._mirrors
+        assert (desk.cache.watched, dc2.waiting) == ({"dc2": 0, "dc3": 0}, 0)
+        assert not desk.cache._entries
 
 
 @on_leaping_loop
@@ -283,7 +290,7 @@ async def test_waiting_queries_and_cached_services_are_limited(
         ] * 3
         assert (await desk.resolve("b.service.dc2.consul")).startswith("NOERROR")
         assert (await desk.resolve("c.service.dc2.consul")).startswith("NOERROR")
-        assert desk.mirrors.watched["dc2"] == 1
+        assert desk.cache.watched["dc2"] == 1
         assert await desk.resolve("d.service.dc2.consul") == "SERVFAIL", (
             "too many unwatched services"
         )
@@ -372,8 +379,10 @@ async def test_over_udp_and_tcp() -> None:
         dc2.responding.clear()
         datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (dc2.url,)}))
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
-        settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", others=["dc2"])
-        server = DnsServer(settings, FakeCatalog(instance()), datacenters)  # type: ignore[arg-type]
+        settings = make_settings("kv.local", ttl_s=5, consul_domain="consul")
+        server = DnsServer(settings, FakeCatalog(instance()))  # type: ignore[arg-type]
+        cache = RemoteCache(datacenters.remotes, server.worker.run, server.scheduler.spend)
+        enable_remote(server.responder, datacenters, cache)
         await server.start(bound.udp, bound.tcp)
         client = DnsClient(server, bound.udp[0].getsockname()[1])
         slow = asyncio.gather(client.udp(THERE), client.tcp(THERE))
@@ -404,4 +413,5 @@ async def test_over_udp_and_tcp() -> None:
         assert [code for _, code in codes].count("NXDOMAIN") == 8
         writer.close()
         await server.stop()
+        cache.stop()
         await datacenters.close()

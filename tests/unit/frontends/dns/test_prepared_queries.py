@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import dns.rcode
 
+from kvstore.base.metrics import Metrics
 from kvstore.extensions.consul.app import make_app
-from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
+from kvstore.extensions.consul.dns import serving_names
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.settings import DatacentersSettings
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
-from kvstore.server.dns import bind_dns, consul_checks
+from kvstore.frontends.grpc.services.method_table import Parts
+from kvstore.registry.registry import Registry
+from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.fake_consul import fake_consul
 from tests.support.frontends import http_frontends
@@ -35,12 +39,12 @@ class HttpAndDnsClient(ConsulClient):
         """Creates a prepared query and waits until DNS has loaded it."""
         more = {key: fields.pop(key) for key in ("Template", "DNS") if key in fields}
         data = {"Name": name, "Service": {"Service": service, **fields}, **more}
-        queries = self.dns_client.server._queries
+        queries = self.dns_client.server.responder.queries
         assert queries is not None
-        before = queries.version
+        before = queries.current_version()
         response = await self.request("POST", "query", data)
         assert response.status == 200, response.text
-        await until(lambda: queries.version > before)
+        await until(lambda: queries.current_version() > before)
         id_: str = json_of(response)["ID"]
         return id_
 
@@ -54,24 +58,36 @@ class HttpAndDnsClient(ConsulClient):
 
 
 @asynccontextmanager
+async def serving_dns(
+    registry: Registry, datacenters: Datacenters | None, **more: Any
+) -> AsyncIterator[DnsClient]:
+    """Runs a DNS server with Consul's names."""
+    settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", **more)
+    server = DnsServer(settings, registry.catalog)
+    api = SimpleNamespace(parts=Parts(datacenters))
+    context: Any = SimpleNamespace(
+        node=registry.node, registry=registry, host="", api=api, metrics=Metrics()
+    )
+    async with serving_names(server, context):
+        bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
+        await server.start(bound.udp, bound.tcp)
+        try:
+            assert server.responder.queries is not None
+            await until(server.responder.queries.current_version)
+            yield DnsClient(server, bound.udp[0].getsockname()[1])
+        finally:
+            await server.stop()
+
+
+@asynccontextmanager
 async def serving(
     directory: Path, datacenters: Datacenters | None = None, **more: Any
 ) -> AsyncIterator[HttpAndDnsClient]:
-    async with http_frontends(directory, make_app, datacenters=datacenters) as frontends:
+    async with http_frontends(directory, make_app, parts=Parts(datacenters)) as frontends:
         (registry,) = frontends.world.registries.values()
-        others = datacenters.remotes if datacenters is not None else ()
-        settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", others=others, **more)
-        queries = PreparedQueries(registry.node, registry.catalog, consul_checks)
-        server = DnsServer(settings, registry.catalog, datacenters, queries)
-        bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
-        await server.start(bound.udp, bound.tcp)
         both = HttpAndDnsClient(frontends)
-        both.dns_client = DnsClient(server, bound.udp[0].getsockname()[1])
-        await until(lambda: queries.version)
-        try:
+        async with serving_dns(registry, datacenters, **more) as both.dns_client:
             yield both
-        finally:
-            await server.stop()
 
 
 async def register(client: HttpAndDnsClient, number: int, **fields: Any) -> None:

@@ -28,7 +28,7 @@ from kvstore.frontends.dns.tcp import TcpEndpoint
 from kvstore.frontends.dns.time_budget import Scheduler
 from kvstore.model.instances import Reason, Status, encode
 from kvstore.model.names import InstanceName, instance_key
-from kvstore.server.dns import bind_dns
+from kvstore.server.binding import bind_dns
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem

@@ -1,0 +1,53 @@
+"""What an extension can add to the DNS server: prepared queries and other datacenters.
+
+The server parses these names itself. Without a source, they do not exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import NamedTuple, Protocol
+
+from kvstore.frontends.dns.answers import DnsAnswer, Instances
+from kvstore.frontends.dns.dependencies import ExternalDependency
+from kvstore.frontends.dns.names import ParsedName
+from kvstore.model.names import ServiceName
+
+
+class Deferred(NamedTuple):
+    """Indicates that the query must be retried once the service has been loaded."""
+
+    service: ServiceName
+    when_fetched: Callable[[Callable[[], None]], None] | None = None
+    """For a remote service, registers the callback that retries the query."""
+
+
+class QuerySource(ExternalDependency, Protocol):
+    """The prepared queries of this datacenter."""
+
+    def resolve(self, parsed: ParsedName, client: str) -> ParsedName | None:
+        """Returns `parsed` with the service that its query selects for the address `client`, or
+        unchanged if there is no such query. Returns None until the queries have been loaded."""
+
+
+class RemoteSource(Protocol):
+    """The services of other datacenters. A result of None means that no data is available."""
+
+    @property
+    def datacenters(self) -> Collection[str]:
+        """Their lowercase names."""
+
+    def answer(
+        self, parsed: ParsedName, owner: bytes, kind: int, page_seed: int
+    ) -> DnsAnswer | Deferred | None:
+        """Answers a name that specifies another datacenter."""
+
+    def fail_over(
+        self,
+        local_answer: DnsAnswer,
+        local_service: Instances | None,
+        parsed: ParsedName,
+        owner: bytes,
+        kind: int,
+    ) -> DnsAnswer | Deferred | None:
+        """Answers a name that has no local result. Returns `local_answer` if none is better."""
