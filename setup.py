@@ -42,7 +42,7 @@ COMPILED = {
     "read_queue stages threads deferred_replication",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
-    "kvstore/frontends/dns": "cache responder ttl_tracker udp wire",
+    "kvstore/frontends/dns": "responder ttl_tracker udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",

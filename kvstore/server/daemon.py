@@ -35,7 +35,6 @@ from kvstore.server.binding import (
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
 from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
-from kvstore.server.grpc import GrpcServer, start_grpc_server
 from kvstore.server.http import HttpServers, http_context, serving_probes
 from kvstore.server.logging import LogWriter
 from kvstore.server.shutdown import (
@@ -44,6 +43,7 @@ from kvstore.server.shutdown import (
     report_stop,
     until,
 )
+from kvstore.server.startup import GrpcServer, start_grpc_server
 from kvstore.server.systemd import Supervisor
 from kvstore.server.versions import PROTOCOL_VERSION, build
 from kvstore.server.watchdog import Watchdog

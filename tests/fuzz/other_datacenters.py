@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from kvstore.extensions.consul.dns.remote_cache import read_instances, read_query_result
-from kvstore.extensions.consul.federation.response_parser import BadResponseError, ResponseParser
+from kvstore.extensions.consul.federation.connection import BadResponseError, ResponseParser
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName

@@ -12,13 +12,13 @@ from kvstore.extensions.consul.flags import CONSUL_FLAGS
 EXTENSION = Extension(
     __name__,
     flags={"Consul API and remote datacenters": CONSUL_FLAGS},
-    tables="tables:TABLES",
+    tables="declarations:TABLES",
     agent="config_files:ADDON",
     listeners=("listen-consul",),
     component="component:configure_consul",
     dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
-    audit_rules="audit_rules:AUDIT_RULES",
+    audit_rules="declarations:AUDIT_RULES",
     import_source="importer:ConsulSourceKind",
 )

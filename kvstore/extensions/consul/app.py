@@ -19,10 +19,9 @@ from aiohttp import web
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
-from kvstore.extensions.consul.autopilot import AutopilotEndpoints
 from kvstore.extensions.consul.catalog import CatalogEndpoints
 from kvstore.extensions.consul.check_expiry import CheckReaper
-from kvstore.extensions.consul.cluster import ClusterEndpoints
+from kvstore.extensions.consul.cluster import AutopilotEndpoints, ClusterEndpoints
 from kvstore.extensions.consul.events import EventEndpoints
 from kvstore.extensions.consul.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.health import HealthEndpoints

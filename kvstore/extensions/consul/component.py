@@ -9,8 +9,11 @@ from functools import partial
 from typing import Final
 
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
-from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.federation.datacenters import (
+    NEAREST,
+    Datacenters,
+    DatacentersSettings,
+)
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import usage_errors

@@ -15,11 +15,10 @@ from aiohttp import web
 
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.federation.connection import Connection
+from kvstore.extensions.consul.federation.connection import BadResponseError, Connection
 from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.limits import RESPONSE_TIMEOUT_S
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
-from kvstore.extensions.consul.federation.response_parser import BadResponseError
+from kvstore.extensions.consul.limits import RESPONSE_TIMEOUT_S
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError

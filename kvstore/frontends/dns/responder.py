@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from random import getrandbits
 from typing import Any, Final, NamedTuple
 
@@ -10,17 +11,20 @@ from dns.rcode import Rcode
 from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.dns.aliases import follow_aliases
 from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
-from kvstore.frontends.dns.cache import CacheEntry, ResponseCache, Revision
 from kvstore.frontends.dns.dependencies import (
     CombinedDependency,
     Dependency,
     NamedNodesDependency,
     NodesDependency,
+    named_nodes,
 )
 from kvstore.frontends.dns.limits import (
+    CACHE_BYTES_MAX,
+    CACHE_NAMES_MAX,
     RANDOM_BITS,
     TCP_BYTES_MAX,
     UNPARSED_MAX,
@@ -396,3 +400,36 @@ def _depend_on_query(answer: DnsAnswer, parsed: ParsedName, queries: QuerySource
     combine = NodesDependency if parsed.query.depends_on_nodes else CombinedDependency
     answer.basis = combine(queries, answer.basis)
     answer.uncacheable = answer.uncacheable or parsed.query.is_for_client
+
+
+# ---- cache --------------------------------------------------------------------------------------
+# FIFO cache of encoded DNS responses, limited by entry count and by size.
+
+
+OVERHEAD_BYTES = 1_000
+"""Approximate memory overhead of a cache entry."""
+NODE_BYTES = 20
+"""Approximate memory for each node that an entry depends on."""
+
+Revision = int | tuple[int, ...]
+"""The revisions of everything that a response depends on."""
+
+
+@dataclass(slots=True)
+class CacheEntry:
+    """A cached response and the revision at which it is valid."""
+
+    encoded: EncodedAnswer
+    basis: Dependency
+    revision: Revision
+
+
+class ResponseCache(BoundedCache[bytes, CacheEntry]):
+    """Responses keyed by question section. The caller checks whether an entry is still valid."""
+
+    def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        super().__init__(names_max, bytes_max, _size)
+
+
+def _size(entry: CacheEntry) -> int:
+    return OVERHEAD_BYTES + 3 * entry.encoded.size + NODE_BYTES * named_nodes(entry.basis)

@@ -11,7 +11,7 @@ import dns.rcode
 import pytest
 
 from kvstore.extensions.consul.component import build_datacenters
-from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.federation.datacenters import NEAREST, DatacentersSettings
 from kvstore.server import daemon
 from kvstore.server.settings import read_settings
 from tests.support.fake_consul import fake_consul

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.server.config import build_config
-from kvstore.server.grpc import start_grpc_server
 from kvstore.server.settings import read_settings
+from kvstore.server.startup import start_grpc_server
 from tests.support.builds import environment
 
 

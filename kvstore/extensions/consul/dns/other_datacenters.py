@@ -19,7 +19,7 @@ from typing import Final
 
 from dns.rcode import Rcode
 
-from kvstore.extensions.consul.dns.query_execution import QueryExecution
+from kvstore.extensions.consul.dns.prepared_queries import QueryExecution
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter

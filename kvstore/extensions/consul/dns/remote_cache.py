@@ -36,7 +36,7 @@ from urllib.parse import quote
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.extensions.consul.dns.query_execution import NODE_META
+from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
 from kvstore.frontends.dns import limits

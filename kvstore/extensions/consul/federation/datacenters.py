@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
-from kvstore.extensions.consul.federation.limits import MEASURE_INTERVAL_S
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.limits import MEASURE_INTERVAL_S
 
 
 class Datacenters(Collector):
@@ -124,3 +125,27 @@ class Datacenters(Collector):
                 distance.add_metric([name], remote.round_trip_s)
         yield requests
         yield distance
+
+
+# ---- settings ------------------------------------------------------------------------------------
+
+
+NEAREST: Final = "nearest"
+"""Failover value that selects all remote datacenters, ordered by round-trip time."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatacentersSettings:
+    """Validated datacenter settings."""
+
+    own: str
+    """Name of the local datacenter."""
+    urls: Mapping[str, tuple[str, ...]]
+    """Consul API URLs by remote datacenter, such as `https://consul.dc2.example:8500`."""
+    failover: tuple[str, ...] = ()
+    """Datacenters that DNS fails over to, in order, when a service has no healthy local
+    instance."""
+    ca_file: str = ""
+    """CA bundle for verifying remote servers. If empty, the host's CAs are used."""
+    token_files: Mapping[str, str] = field(default_factory=dict)
+    """Files with the token that DNS lookups send, by datacenter."""

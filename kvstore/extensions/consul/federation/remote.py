@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
-from kvstore.extensions.consul.federation.limits import (
+from kvstore.extensions.consul.limits import (
     CONNECT_TIMEOUT_S,
     IDLE_CONNECTIONS_MAX,
     IDLE_S,

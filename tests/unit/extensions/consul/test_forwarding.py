@@ -13,8 +13,7 @@ from aiohttp import web
 from yarl import URL
 
 from kvstore.extensions.consul.app import make_app
-from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.settings import DatacentersSettings
+from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.extensions.consul.forwarding import FORWARDED_BY_HEADER
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url

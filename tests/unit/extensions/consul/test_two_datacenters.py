@@ -10,8 +10,7 @@ from typing import Any
 import dns.rcode
 
 from kvstore.extensions.consul.app import make_app
-from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.settings import DatacentersSettings
+from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.frontends.dns.test_prepared_queries import serving_dns

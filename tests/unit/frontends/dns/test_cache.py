@@ -10,8 +10,8 @@ from pathlib import Path
 import dns.edns
 import dns.message
 
-from kvstore.frontends.dns.cache import ResponseCache
 from kvstore.frontends.dns.limits import QUERY_FORMS_MAX
+from kvstore.frontends.dns.responder import ResponseCache
 from kvstore.frontends.dns.wire import QueryForms
 from kvstore.model.instances import Status, encode
 from kvstore.model.names import instance_key, node_key

@@ -8,7 +8,6 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from kvstore.frontends.dns.answers import DnsAnswer
-from kvstore.frontends.dns.cache import CacheEntry, ResponseCache
 from kvstore.frontends.dns.limits import UNPARSED_MAX, WAITING_MAX
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters, kernel_drops
 from kvstore.frontends.dns.name_sources import Deferred
@@ -21,6 +20,7 @@ from kvstore.frontends.dns.names import (
     packed_address,
 )
 from kvstore.frontends.dns.records import address
+from kvstore.frontends.dns.responder import CacheEntry, ResponseCache
 from kvstore.frontends.dns.settings import BadZoneError, make_settings
 from kvstore.frontends.dns.wire import EncodedAnswer
 from kvstore.model.instances import encode

@@ -13,8 +13,7 @@ import dns.rcode
 from kvstore.base.metrics import Metrics
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.dns import serving_names
-from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.settings import DatacentersSettings
+from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.frontends.grpc.services.method_table import Parts

@@ -15,10 +15,13 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 
 from kvstore.extensions.consul.federation.credentials import UnusableFileError, read_token
-from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.extensions.consul.federation.limits import IDLE_S, PROBE_INTERVAL_S
+from kvstore.extensions.consul.federation.datacenters import (
+    NEAREST,
+    Datacenters,
+    DatacentersSettings,
+)
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
-from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.limits import IDLE_S, PROBE_INTERVAL_S
 from tests.support.certificates import CertificateAuthority
 from tests.support.fake_consul import fake_consul
 from tests.support.fake_consul import unreachable_url as closed_port_url

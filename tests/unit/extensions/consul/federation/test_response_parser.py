@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.consul.federation.response_parser import BadResponseError, ResponseParser
+from kvstore.extensions.consul.federation.connection import BadResponseError, ResponseParser
 
 OK = b"HTTP/1.1 200 OK\r\n"
 RESPONSES = {

@@ -1,8 +1,23 @@
-"""What the audit log records from the query string and the body of Consul's requests."""
+"""Consul's catalog tables and audit rules, which members load even if the Consul API is off."""
+
+from __future__ import annotations
 
 from typing import Final
 
 from kvstore.base.audit_events import AuditRules
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
+from kvstore.registry.catalog_tables import TableSpec
+
+TABLES: Final = (
+    TableSpec(CONSUL_CATALOG_PREFIX),  # node records and the keys of TTL checks
+    TableSpec(NODES_PREFIX, name_of=lambda key: node_of_key(key).lower()),
+)
+"""DNS serves node records on every member."""
+
+
+# ---- audit rules --------------------------------------------------------------------------------
+# What the audit log records from the query string and the body of Consul's requests.
+
 
 _ROUTES: Final = {
     r"\w+ /v1/.*": "datacenter=?dc",
