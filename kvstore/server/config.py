@@ -458,7 +458,7 @@ def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:
         raise UsageError(f"{settings.origin('feature-gates')}: {problem}") from None
     for name, state in overrides.items():
         gate = GATES[name]
-        if gate.kind.value == "harmless" and state != gate.default:
+        if gate.support.value == "harmless" and state != gate.default:
             notes.append(f"the feature gate {name} has no effect: {gate.reason}")
     return states | overrides
 

@@ -16,7 +16,7 @@ class FeatureGate:
 
     name: str
     default: bool
-    kind: FlagSupport
+    support: FlagSupport
     reason: str
     flag: str = ""
     """The equivalent flag of etcd 3.5, without the leading dashes."""
@@ -104,7 +104,7 @@ def gate_flag_table() -> tuple[Flag, ...]:
             FlagType.BOOL,
             str(gate.default).lower(),
             f"Legacy form of --feature-gates={gate.name}=….",
-            gate.kind,
+            gate.support,
             gate.reason,
         )
         for name, gate in GATE_FLAGS.items()
@@ -128,7 +128,7 @@ def parse_gates(parts: Sequence[str]) -> dict[str, bool]:
         if not equals:
             raise BadValueError(f"the feature gate {gate.name} requires =true or =false")
         value = parse_bool(state.strip())
-        if gate.kind is FlagSupport.UNSUPPORTED and value != gate.default:
+        if gate.support is FlagSupport.UNSUPPORTED and value != gate.default:
             raise BadValueError(f"the feature gate {gate.name} is not supported: {gate.reason}")
         states[gate.name] = value
     return states

@@ -93,7 +93,7 @@ def markdown() -> str:
             FlagSupport.IMPLEMENTED: "implemented: ",
             FlagSupport.IGNORED: "no effect: ",
             FlagSupport.UNSUPPORTED: "not supported: ",
-        }[gate.kind]
+        }[gate.support]
         lines.append(_row(f"`{gate.name}`", str(gate.default).lower(), effect + gate.reason))
     lines += ["", "## Exit codes", "", _row("code", "meaning"), _row("---", "---")]
     lines += [_row(str(code.value), meaning) for code, meaning in EXIT_MEANINGS.items()]

@@ -255,22 +255,24 @@ class AgentReads:
 
     async def _services(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)
-        test = read_filter(req.text("filter"), AGENT_SERVICES)
+        predicate = read_filter(req.text("filter"), AGENT_SERVICES)
         found = self._reader.on_node(req, self._agent(req).name)
         datacenter = self._context.datacenter
         rows = await rows_of(
-            found, lambda entry: agent_service(entry.valid_instance, datacenter), test
+            found, lambda entry: agent_service(entry.valid_instance, datacenter), predicate
         )
         return ConsulResult({row["ID"]: row for row in rows})
 
     async def _checks(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)
-        test = read_filter(req.text("filter"), CHECKS)
+        predicate = read_filter(req.text("filter"), CHECKS)
         node = self._agent(req)
         rows = _own_checks(node) if req.permissions is None else []
         async for entry in time_sliced(self._reader.on_node(req, node.name)):
             rows += service_checks(entry, node.name)
-        return ConsulResult({row["CheckID"]: row for row in rows if test is None or test(row)})
+        return ConsulResult(
+            {row["CheckID"]: row for row in rows if predicate is None or predicate(row)}
+        )
 
     # ---- single service ------------------------------------------------------------------
 

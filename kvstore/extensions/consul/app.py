@@ -241,7 +241,7 @@ def key_groups(
 ) -> Sequence[RouteGroup]:
     """Creates the KV, session and event endpoints and ties their lifetime to the application's."""
     node = context.node
-    changes, delays, leases = (
+    watches, delays, leases = (
         KeyWatches(node, context.authenticator),
         LockDelays(node),
         Leases(node),
@@ -258,13 +258,13 @@ def key_groups(
         delays.stop()
 
     async def release_blocked_queries(_app: web.Application) -> None:
-        changes.stop()
+        watches.stop()
 
     app.cleanup_ctx.append(lifespan)
     app.on_shutdown.append(release_blocked_queries)
     return (
-        KvEndpoints(store, changes),
-        SessionEndpoints(context, changes, leases, session_checks),
+        KvEndpoints(store, watches),
+        SessionEndpoints(context, watches, leases, session_checks),
         TxnEndpoint(context, store, view),
-        EventEndpoints(context, changes, leases),
+        EventEndpoints(context, watches, leases),
     )

@@ -68,8 +68,8 @@ class CatalogEndpoints:
     async def _services(self, req: ConsulRequest) -> ConsulResult:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
         instances contribute names and tags."""
-        test = read_filter(req.text("filter"), SERVICE_NAMES)
-        filtered = test is not None or req.has("node-meta")
+        predicate = read_filter(req.text("filter"), SERVICE_NAMES)
+        filtered = predicate is not None or req.has("node-meta")
 
         async def build() -> dict[str, list[str]]:
             found = {}
@@ -78,7 +78,7 @@ class CatalogEndpoints:
                 if not may_read(req.permissions, service):
                     continue
                 if filtered:
-                    rows = await self._rows_of(req, service, test)
+                    rows = await self._rows_of(req, service, predicate)
                     if not rows:
                         continue
                     tags = sorted({tag for row in rows for tag in row["ServiceTags"]})
@@ -90,22 +90,22 @@ class CatalogEndpoints:
         )
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
-        test = read_filter(req.text("filter"), CATALOG_SERVICE)
-        return await self._reader.service_query(req, "catalog", test)
+        predicate = read_filter(req.text("filter"), CATALOG_SERVICE)
+        return await self._reader.service_query(req, "catalog", predicate)
 
     async def _rows_of(
-        self, req: ConsulRequest, service: ServiceName, test: Predicate | None
+        self, req: ConsulRequest, service: ServiceName, predicate: Predicate | None
     ) -> Rows:
         """Returns the service's instances that match the request."""
         found = await self._reader.of_service(req, service)
-        return await rows_of(found, lambda each: service_row(*each, self._datacenter), test)
+        return await rows_of(found, lambda each: service_row(*each, self._datacenter), predicate)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
-        test = read_filter(req.text("filter"), NODE_FIELDS)
+        predicate = read_filter(req.text("filter"), NODE_FIELDS)
 
         async def build() -> Rows:
             found = await self._reader.nodes(req)
-            return await rows_of(found, lambda node: node_row(node, self._datacenter), test)
+            return await rows_of(found, lambda node: node_row(node, self._datacenter), predicate)
 
         return await self._reader.blocking_query(
             req, NODES, build, lambda: (NODES,) if req.permissions is None else EVERYTHING
@@ -135,12 +135,12 @@ class CatalogEndpoints:
     async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
         """Returns a node and its services, or None if no such node is visible to the client."""
         req.require_name("node name")
-        test = read_filter(req.text("filter"), SERVICE_FIELDS)
+        predicate = read_filter(req.text("filter"), SERVICE_FIELDS)
         node = self._view.node(req.name)
         entries = self._reader.on_node(req, req.name)
         if node is None or (req.permissions is not None and not entries):
             return None
-        return node_row(node, self._datacenter), await rows_of(entries, node_service, test)
+        return node_row(node, self._datacenter), await rows_of(entries, node_service, predicate)
 
     # ---- writes --------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ class ChangeIndex:
         """The index of every topic that is not in `_indexes`."""
         self._indexes: dict[Topic, int] = {}
         """Indexes by topic, ordered from least to most recently changed."""
-        self._bell = BatchWaker(limits.WAKEUPS_PER_ITERATION)
+        self._waker = BatchWaker(limits.WAKEUPS_PER_ITERATION)
         self._waiting: dict[Topic, Waiters] = {}
         self.closed = False
         """Once set, requests no longer block."""
@@ -72,5 +72,5 @@ class ChangeIndex:
         waiters = self._waiting.get(topic)
         if waiters is None:
             on_empty = partial(self._waiting.pop, topic)
-            waiters = self._waiting[topic] = Waiters(self._bell, on_empty)
+            waiters = self._waiting[topic] = Waiters(self._waker, on_empty)
         return waiters.wait(client_index, seconds)

@@ -56,7 +56,7 @@ class CheckReaper:
         self._view = view
         self._keys = view.keys
         self._registrar = registrar
-        self._overdue = CriticalTimer()
+        self._critical_timer = CriticalTimer()
         self._missing: set[tuple[str, str]] = set()
         """Checks that had no lease in the previous sweep. One miss is not enough, because this
         member may not yet have seen a new service's lease."""
@@ -102,7 +102,7 @@ class CheckReaper:
             entry = self._registry.catalog.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            if self._overdue.is_overdue(
+            if self._critical_timer.is_overdue(
                 entry.instance, self._member.clock(), self._member.wall_ms()
             ):
                 await self._remove(entry)
@@ -114,7 +114,7 @@ class CheckReaper:
                 entry, [each for each in expired if (node_name, each.id) in self._missing]
             )
         self._missing = missing
-        self._overdue.finish_sweep(names)
+        self._critical_timer.finish_sweep(names)
 
     async def _sync_with_nodes(self) -> None:
         """Applies node checks and node maintenance to services from definition files. Agents

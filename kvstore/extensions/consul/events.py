@@ -37,10 +37,10 @@ _ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
 class EventEndpoints:
     """Endpoints under `/v1/event/`."""
 
-    def __init__(self, context: ServerContext, changes: KeyWatches, leases: Leases) -> None:
+    def __init__(self, context: ServerContext, watches: KeyWatches, leases: Leases) -> None:
         self._node = context.node
-        self._callers = context.authenticator
-        self._changes = changes
+        self._authenticator = context.authenticator
+        self._watches = watches
         self._leases = leases
         self.routes = {
             ("PUT", "event/fire/"): self.fire,
@@ -74,12 +74,12 @@ class EventEndpoints:
         deadline = loop.time() + req.wait_s
         while True:
             build = partial(self._read, req)
-            revision, result = await self._changes.shared_result(req, _ALL_EVENTS, build)
+            revision, result = await self._watches.shared_result(req, _ALL_EVENTS, build)
             left_s = deadline - loop.time()
             if result.index != req.index or left_s <= 0:
                 return result
-            changed = await self._changes.wait_for_change(revision, _ALL_EVENTS, left_s)
-            await req.authenticate(self._callers)
+            changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s)
+            await req.authenticate(self._authenticator)
             if not changed:
                 return result
 
@@ -87,7 +87,7 @@ class EventEndpoints:
         name = req.text("name")
         revision, (result,) = await read_ranges(self._node, [_oldest_first()])
         events = []
-        async for kv in time_sliced(readable(self._callers.permissions(), result.kvs)):
+        async for kv in time_sliced(readable(self._authenticator.permissions(), result.kvs)):
             event = _parse_event(kv.value)
             if event and name in ("", event["Name"]):
                 events.append({**event, "LTime": kv.create_revision})

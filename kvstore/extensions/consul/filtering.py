@@ -211,10 +211,10 @@ class _Parser:
         self._patterns = 0
 
     def read(self) -> Predicate:
-        test = self._disjunction()
+        predicate = self._disjunction()
         if self._next.kind != "end":
             raise self._unexpected("and, or, or end of input")
-        return test
+        return predicate
 
     @property
     def _next(self) -> _Token:
@@ -236,16 +236,16 @@ class _Parser:
         return True
 
     def _disjunction(self) -> Predicate:
-        tests = [self._conjunction()]
+        terms = [self._conjunction()]
         while self._accept("or"):
-            tests.append(self._conjunction())
-        return tests[0] if len(tests) == 1 else lambda row: any(test(row) for test in tests)
+            terms.append(self._conjunction())
+        return terms[0] if len(terms) == 1 else lambda row: any(term(row) for term in terms)
 
     def _conjunction(self) -> Predicate:
-        tests = [self._negation()]
+        terms = [self._negation()]
         while self._accept("and"):
-            tests.append(self._negation())
-        return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
+            terms.append(self._negation())
+        return terms[0] if len(terms) == 1 else lambda row: all(term(row) for term in terms)
 
     def _negation(self) -> Predicate:
         self._depth += 1
@@ -253,13 +253,13 @@ class _Parser:
             raise _FilterError(f"filter is nested more than {_DEPTH_MAX} levels deep")
         try:
             if self._accept("not"):
-                test = self._negation()
-                return lambda row: not test(row)
+                predicate = self._negation()
+                return lambda row: not predicate(row)
             if self._accept("("):
-                test = self._disjunction()
+                predicate = self._disjunction()
                 if not self._accept(")"):
                     raise self._unexpected('")"')
-                return test
+                return predicate
             return self._comparison()
         finally:
             self._depth -= 1
@@ -350,13 +350,13 @@ class _Selector:
             self._steps.append(_Step(name, in_list, is_key))
         self._kind = schema
 
-    def _predicate(self, test: Predicate, *, negated: bool, if_missing: bool) -> Predicate:
-        """Applies `test` to the selected values. `if_missing` is the final result for a map that
-        lacks the selected key."""
+    def _predicate(self, accepts: Predicate, *, negated: bool, if_missing: bool) -> Predicate:
+        """Applies `accepts` to the selected values. `if_missing` is the final result for a map
+        that lacks the selected key."""
         zero = _ZERO_VALUES.get(self._kind, ()) if isinstance(self._kind, str) else ()
 
         def compare(value: Any) -> bool:
-            return test(zero if value is None else value) != negated
+            return accepts(zero if value is None else value) != negated
 
         predicate: Predicate = compare
         for step in reversed(self._steps):
@@ -413,7 +413,7 @@ class _Selector:
         except PatternError as error:
             raise _FilterError(f"Failed to compile regular expression {quoted}: {error}") from None
 
-        def test(found: Any) -> bool:
+        def predicate(found: Any) -> bool:
             try:
                 return pattern.search(found)
             except PatternError as error:
@@ -422,7 +422,7 @@ class _Selector:
                 ) from None
 
         # In Consul, a missing map key satisfies both `matches` and `not matches`.
-        return self._predicate(test, negated=negated, if_missing=True)
+        return self._predicate(predicate, negated=negated, if_missing=True)
 
 
 class _Step(NamedTuple):
@@ -444,12 +444,12 @@ def _children(schema: str | Fields | _Rows) -> Fields:
     return schema
 
 
-def _descend(step: _Step, test: Predicate, *, if_missing: bool) -> Predicate:
-    """Returns a predicate that applies `test` to a child of its argument."""
+def _descend(step: _Step, predicate: Predicate, *, if_missing: bool) -> Predicate:
+    """Returns a predicate that applies `predicate` to a child of its argument."""
 
     def on_object(parent: Any) -> bool:
         child = parent.get(step.name) if isinstance(parent, dict) else None
-        return if_missing if child is None and step.is_key else test(child)
+        return if_missing if child is None and step.is_key else predicate(child)
 
     if step.in_list:
         return lambda parent: isinstance(parent, list) and any(map(on_object, parent))

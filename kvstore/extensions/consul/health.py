@@ -33,17 +33,19 @@ class HealthEndpoints:
         }
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
-        test = read_filter(req.text("filter"), HEALTH_SERVICE)
-        return await self._reader.service_query(req, "health", test, passing=req.flag("passing"))
+        predicate = read_filter(req.text("filter"), HEALTH_SERVICE)
+        return await self._reader.service_query(
+            req, "health", predicate, passing=req.flag("passing")
+        )
 
     async def _checks(self, req: ConsulRequest) -> ConsulResult:
-        test = read_filter(req.text("filter"), CHECKS)
+        predicate = read_filter(req.text("filter"), CHECKS)
         service = requested_service(req)
 
         async def build() -> Rows:
             rows: Rows = []
             async for entry, node in time_sliced(await self._reader.of_service(req, service)):
-                rows += _filtered(test, service_checks(entry, node.name))
+                rows += _filtered(predicate, service_checks(entry, node.name))
             return self._reader.near_first(req, sorted_checks(rows), _node_of)
 
         return await self._reader.blocking_query(
@@ -55,10 +57,10 @@ class HealthEndpoints:
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
         req.require_name("node name")
-        test = read_filter(req.text("filter"), CHECKS)
+        predicate = read_filter(req.text("filter"), CHECKS)
 
         async def build() -> Rows:
-            return _filtered(test, await self._of_node(req, req.name))
+            return _filtered(predicate, await self._of_node(req, req.name))
 
         return await self._reader.blocking_query(
             req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
@@ -77,14 +79,14 @@ class HealthEndpoints:
 
     async def _state(self, req: ConsulRequest) -> ConsulResult:
         req.require_name("check state")
-        test = read_filter(req.text("filter"), CHECKS)
+        predicate = read_filter(req.text("filter"), CHECKS)
 
         async def build() -> Rows:
             rows: Rows = []
             async for node in time_sliced(await self._reader.nodes(req)):
                 found = await self._of_node(req, node.name)
                 found = [row for row in found if req.name in (ANY_STATE, row["Status"])]
-                rows += _filtered(test, found)
+                rows += _filtered(predicate, found)
             return rows
 
         return await self._reader.blocking_query(req, topic_of("state", req.name), build)
@@ -100,6 +102,6 @@ def _node_of(check: dict[str, Any]) -> str:
     return str(check["Node"])
 
 
-def _filtered(test: Predicate | None, rows: Rows) -> Rows:
+def _filtered(predicate: Predicate | None, rows: Rows) -> Rows:
     """Returns the checks that match the filter."""
-    return rows if test is None else [row for row in rows if test(row)]
+    return rows if predicate is None else [row for row in rows if predicate(row)]

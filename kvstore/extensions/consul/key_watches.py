@@ -68,10 +68,10 @@ class _Scope:
 class KeyWatches:
     """Runs one member's blocking queries on keys."""
 
-    def __init__(self, node: Node, callers: HttpAuthenticator) -> None:
+    def __init__(self, node: Node, authenticator: HttpAuthenticator) -> None:
         self._node = node
-        self._callers = callers
-        self._bell = BatchWaker(limits.WAKEUPS_PER_ITERATION)
+        self._authenticator = authenticator
+        self._waker = BatchWaker(limits.WAKEUPS_PER_ITERATION)
         self._scopes: dict[tuple[tuple[bytes, bytes], ...], _Scope] = {}
         self._stopped = False
 
@@ -95,7 +95,7 @@ class KeyWatches:
         """
         changed = not req.index or await self.wait_for_change(req.index, ranges, req.wait_s)
         if req.index:
-            await req.authenticate(self._callers)
+            await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build)
         if result.index is not None and result.index > req.index:
             return result
@@ -112,7 +112,7 @@ class KeyWatches:
         """Shares one response among identical blocking requests where that is safe. A non-blocking
         request always gets a fresh response, because the client must see its own writes."""
         scope = self._scopes.get(tuple(ranges)) if req.index else None
-        if scope is None or req.has("consistent") or self._callers.permissions() is not None:
+        if scope is None or req.has("consistent") or self._authenticator.permissions() is not None:
             return await build()
         query = {
             name: value
@@ -142,7 +142,7 @@ class KeyWatches:
         key = tuple(ranges)
         scope = self._scopes.get(key)
         if scope is None:
-            waiters = Waiters(self._bell, partial(self._release, key))
+            waiters = Waiters(self._waker, partial(self._release, key))
             scope = self._scopes[key] = _Scope(self._node, ranges, self._on_watch_ready, waiters)
         if scope.changed > revision:
             self._release(key)

@@ -27,9 +27,9 @@ _SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
 class KvEndpoints:
     """Endpoints that read, write and delete keys."""
 
-    def __init__(self, store: KeyStore, changes: KeyWatches) -> None:
+    def __init__(self, store: KeyStore, watches: KeyWatches) -> None:
         self._store = store
-        self._changes = changes
+        self._watches = watches
         self.routes = {
             ("GET", "kv/"): self.get,
             ("PUT", "kv/"): self.put,
@@ -52,11 +52,11 @@ class KvEndpoints:
         if req.has("keys") or req.has("recurse"):
             build = self._names if req.has("keys") else self._tree
             scope = self._store.scope(key, tree=True)
-            return await self._changes.blocking_query(req, scope, lambda: build(req, key))
+            return await self._watches.blocking_query(req, scope, lambda: build(req, key))
         req.require_name("key name")
         self._store.permit(key)
         scope = self._store.scope(key, tree=False)
-        return await self._changes.blocking_query(req, scope, lambda: self._one(req, key))
+        return await self._watches.blocking_query(req, scope, lambda: self._one(req, key))
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
         revision, entries = await self._store.key(key, stale=req.has("stale"))

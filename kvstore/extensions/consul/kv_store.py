@@ -113,7 +113,7 @@ class KeyStore:
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
         self._writes = context.registry.writes
-        self._callers = context.authenticator
+        self._authenticator = context.authenticator
         self._prefix = kv_prefix(context)
         self._delays = delays
         self._bytes_in_use = 0
@@ -178,7 +178,7 @@ class KeyStore:
         async for at, kvs in self._pages(start, charge, stale=stale, keys_only=True):
             revision = at
             entries += [
-                ConsulEntry(kv.key[cut:]) for kv in readable(self._callers.permissions(), kvs)
+                ConsulEntry(kv.key[cut:]) for kv in readable(self._authenticator.permissions(), kvs)
             ]
         return ReadResult(revision, entries)
 
@@ -197,7 +197,7 @@ class KeyStore:
             if notes is None:
                 notes = await self._read_auxiliary(NOTES, prefix, charge, at)
                 locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
-            for kv in readable(self._callers.permissions(), kvs):
+            for kv in readable(self._authenticator.permissions(), kvs):
                 key = kv.key[cut:]
                 found[key] = assemble_entry(key, _pair(kv), notes.get(key), locks.get(key))
         return at, found
@@ -344,7 +344,7 @@ class KeyStore:
         return found._replace(note=note, lock=lock)
 
     def _may_write(self, key: bytes, end: bytes = b"") -> bool:
-        permissions = self._callers.permissions()
+        permissions = self._authenticator.permissions()
         return permissions is None or permissions.writable.covers(key, end)
 
 

@@ -73,26 +73,26 @@ def _service_order(entry: CatalogEntry) -> str:
 
 
 async def rows_of(
-    found: Iterable[T], row: Callable[[T], Row], test: Predicate | None = None
+    found: Iterable[T], row: Callable[[T], Row], predicate: Predicate | None = None
 ) -> list[Row]:
-    """Builds a row for each item and returns those that pass `test`. Yields to the event loop
+    """Builds a row for each item and returns those that pass `predicate`. Yields to the event loop
     periodically."""
     rows = []
     async for each in time_sliced(found):
         built = row(each)
-        if test is None or test(built):
+        if predicate is None or predicate(built):
             rows.append(built)
     return rows
 
 
 async def routable_rows(
-    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], test: Predicate
+    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], predicate: Predicate
 ) -> list[Row]:
-    """Like `rows_of` for a test that accepts only healthy instances; omits those on standby."""
+    """Like `rows_of` for a predicate that requires health; also omits instances on standby."""
     healthy = []
     async for each in time_sliced(found):
         built = row(each)
-        if test(built):
+        if predicate(built):
             healthy.append((each[0].valid_instance, built))
     rule = standby_rule([instance for instance, _ in healthy])
     return [built for instance, built in healthy if not rule.excludes(instance)]
@@ -256,7 +256,12 @@ class ServiceReader:
     # ---- the instances of one service ----------------------------------------------------
 
     async def service_query(
-        self, req: ConsulRequest, endpoint: str, test: Predicate | None, *, passing: bool = False
+        self,
+        req: ConsulRequest,
+        endpoint: str,
+        predicate: Predicate | None,
+        *,
+        passing: bool = False,
     ) -> ConsulResult:
         """Like `blocking_query`, for the "health" or "catalog" rows of the requested service."""
         service = requested_service(req)
@@ -275,21 +280,23 @@ class ServiceReader:
         if not may_read(req.permissions, service):
             empty = SharedBody(json_list((), pretty=query.pretty))
             return self._result(req, topic, index, empty, lambda: True)
-        body = self._cache.get(query) or await self._render(query, test)
+        body = self._cache.get(query) or await self._render(query, predicate)
         return self._result(req, topic, index, body, self._cache.validator(query, body))
 
-    async def _render(self, query: ServiceQuery, test: Predicate | None) -> SharedBody:
+    async def _render(self, query: ServiceQuery, predicate: Predicate | None) -> SharedBody:
         """Builds and caches a body. For a small service, it does not yield to the event loop."""
         renderer, depends_on = self._renderer, self.service_dependencies(query.service)
         service = self._catalog.service(query.service)
         if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
-            body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query, test))))
+            body, size = _sized(
+                SharedBody(renderer.body(query, renderer.matches(query, predicate)))
+            )
             if service is not None:  # lookups of arbitrary names must not fill the cache
                 self._cache.put(query, body, size, depends_on)
             return body
 
         async def build() -> tuple[SharedBody, int]:
-            matches = [each async for each in time_sliced(renderer.matches(query, test))]
+            matches = [each async for each in time_sliced(renderer.matches(query, predicate))]
             return _sized(SharedBody(renderer.body(query, matches)))
 
         return await self._cache.load(query, depends_on, build)

@@ -58,7 +58,7 @@ class QueryEndpoints:
     def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
         self._context = context
         self._node = context.node
-        self._callers = context.authenticator
+        self._authenticator = context.authenticator
         self._datacenter = context.datacenter
         self._reader = reader
         self.routes = {
@@ -81,7 +81,7 @@ class QueryEndpoints:
         """Replaces a query."""
         _check_id(req.name)
         query = {"ID": req.name, **_validated_query(await req.object())}
-        _, readable_queries = await self._read(permitted=True)
+        _, readable_queries = await self._read(only_readable=True)
         _check_exists(req.name, readable_queries)
         await self._store(query, is_new=False)
         return ConsulResult(body=b"")
@@ -114,11 +114,13 @@ class QueryEndpoints:
 
         await self._context.registry.writes.run((QUERIES,), attempt)
 
-    async def _read(self, *, permitted: bool = False) -> tuple[int, list[Query]]:
-        """Returns all queries, or with `permitted` those that the client may read."""
+    async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
+        """Returns all queries, or with `only_readable` those that the client may read."""
         range_request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
         revision, (result,) = await read_ranges(self._node, [range_request])
-        found = readable(self._callers.permissions(), result.kvs) if permitted else result.kvs
+        found = (
+            readable(self._authenticator.permissions(), result.kvs) if only_readable else result.kvs
+        )
         queries = []
         for kv in found:
             query = stored_query(kv.value)
@@ -129,7 +131,7 @@ class QueryEndpoints:
 
     async def _require(self, id_: str) -> tuple[int, Query]:
         _check_id(id_)
-        revision, queries = await self._read(permitted=True)
+        revision, queries = await self._read(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
                 return revision, query
@@ -139,7 +141,7 @@ class QueryEndpoints:
 
     async def all(self, _req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
-        revision, queries = await self._read(permitted=True)
+        revision, queries = await self._read(only_readable=True)
         return ConsulResult(queries, revision)
 
     async def one(self, req: ConsulRequest) -> ConsulResult:
@@ -159,7 +161,7 @@ class QueryEndpoints:
     ) -> ConsulResult:
         """Executes or explains a query. Executing needs read access only to the service; explaining
         needs read access to the query."""
-        revision, queries = await self._read(permitted=build == self._explain)
+        revision, queries = await self._read(only_readable=build == self._explain)
         if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
             raise _error("prepared query templates can only be resolved by name, not by ID")
         query = find_query(queries, name_or_id)

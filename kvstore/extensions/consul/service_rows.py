@@ -69,9 +69,9 @@ class ServiceRenderer:
         """Each service's rows by instance ID. They have no dependencies, because each is validated
         when it is used."""
 
-    def matches(self, query: ServiceQuery, test: Predicate | None) -> Iterator[Match | None]:
+    def matches(self, query: ServiceQuery, predicate: Predicate | None) -> Iterator[Match | None]:
         """Yields a match or None for each instance. The caller may yield to the event loop between
-        them. `test` is the compiled filter."""
+        them. `predicate` is the compiled filter."""
         service = self._catalog.service(query.service)
         if service is None:
             return
@@ -93,9 +93,9 @@ class ServiceRenderer:
             if not (has_tags(instance, query.tags) and has_meta(node, query.node_meta)):
                 yield None
                 continue
-            if test is not None or id_ not in rows:
+            if predicate is not None or id_ not in rows:
                 fields = build_row(entry, node, self._datacenter)
-                if test is not None and not test(fields):
+                if predicate is not None and not predicate(fields):
                     yield None
                     continue
                 if id_ not in rows:

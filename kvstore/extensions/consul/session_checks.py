@@ -122,9 +122,9 @@ class SessionChecks:
     async def _wait_for_failure(self, session: Session) -> str:
         """Returns the reason for the failure, or "" if the member is stopping."""
         await self._catalog.catch_up()
-        changes, topic = self._view.change_index, topic_of("node", session.node)
-        while not changes.closed:
-            index = changes.index(topic)
+        change_index, topic = self._view.change_index, topic_of("node", session.node)
+        while not change_index.closed:
+            index = change_index.index(topic)
             await self._refresh()
             failure = self._failure(session)
             if failure.startswith(_MISSING):  # the check may have moved during the refresh
@@ -132,7 +132,7 @@ class SessionChecks:
                 failure = self._failure(session)
             if failure:
                 return failure
-            await changes.wait(topic, index, limits.WAIT_DEFAULT_S)
+            await change_index.wait(topic, index, limits.WAIT_DEFAULT_S)
         return ""
 
     async def _refresh(self) -> None:

@@ -50,7 +50,7 @@ class SessionEndpoints:
     def __init__(
         self,
         context: ServerContext,
-        changes: KeyWatches,
+        watches: KeyWatches,
         leases: Leases,
         checks: SessionChecks | None = None,
     ) -> None:
@@ -58,7 +58,7 @@ class SessionEndpoints:
         self._checks = checks
         self._context = context
         self._node = context.node
-        self._changes = changes
+        self._watches = watches
         self._leases = leases
         self.routes = {
             ("PUT", "session/create"): self.create,
@@ -125,7 +125,7 @@ class SessionEndpoints:
             body = await serialize(found.sessions, pretty=req.has("pretty"))
             return found.revision, ConsulResult(body=body)
 
-        return await self._changes.blocking_query(req, ranges, build)
+        return await self._watches.blocking_query(req, ranges, build)
 
     # ---- store access --------------------------------------------------------------------
 

@@ -92,7 +92,7 @@ class TcpConnection(asyncio.Protocol):
     def __init__(self, endpoint: TcpEndpoint) -> None:
         self._endpoint = endpoint
         self._buffer = bytearray()
-        self._part = BufferReservation()
+        self._reservation = BufferReservation()
         self._transport: asyncio.Transport | None = None
         self._full = False
         self._reading = True
@@ -117,7 +117,7 @@ class TcpConnection(asyncio.Protocol):
         self._endpoint.connections.pop(self, None)
         self._transport = None
         self._buffer.clear()
-        self._part.release()
+        self._reservation.release()
         self._endpoint.scheduler.cancel(self._work)
 
     def abort(self) -> None:
@@ -134,9 +134,9 @@ class TcpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         self._submit()
-        if self._transport is not None and (self._buffer or self._part.bytes):
+        if self._transport is not None and (self._buffer or self._reservation.bytes):
             try:
-                self._part.resize(len(self._buffer))
+                self._reservation.resize(len(self._buffer))
             except EtcdError:
                 self._endpoint.counts.drops["connections"] += 1
                 self.abort()
@@ -188,8 +188,8 @@ class TcpConnection(asyncio.Protocol):
         if rest == self._reading and not self._eof:
             self._reading = not rest
             (transport.pause_reading if rest else transport.resume_reading)()
-        if not self._buffer and self._part.bytes:
-            self._part.release()
+        if not self._buffer and self._reservation.bytes:
+            self._reservation.release()
         if self._eof and not rest and not self._deferred:
             transport.close()
 

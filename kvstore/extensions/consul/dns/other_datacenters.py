@@ -81,7 +81,7 @@ class RemoteAnswerBuilder:
         if parsed.target is NameKind.QUERY:
             query = ServiceName(DEFAULT_NAMESPACE, parsed.detail)
             entry = self._cache.lookup(remote, query, is_query=True)
-            parsed = self._found(entry, parsed)
+            parsed = self._with_selected_service(entry, parsed)
         else:
             entry = self._cache.lookup(remote, _remote_service_name(parsed))
         if entry.waiters is not None:
@@ -97,10 +97,10 @@ class RemoteAnswerBuilder:
             return None
         return Deferred(entry.name, partial(self._cache.wait, entry))
 
-    def _found(self, entry: RemoteService, parsed: ParsedName) -> ParsedName:
+    def _with_selected_service(self, entry: RemoteService, parsed: ParsedName) -> ParsedName:
         """Returns `parsed` with the service that a remote prepared query selected. The service is
         None if the query does not exist or DNS may not expose the service."""
-        written = entry.found.service if entry.found is not None else ""
+        written = entry.query_result.service if entry.query_result is not None else ""
         service = ServiceName(DEFAULT_NAMESPACE, label_of(written)) if written else None
         readable = service is not None and self._may_read(service)
         return parsed._replace(service=service if readable else None)
@@ -174,8 +174,12 @@ class RemoteAnswerBuilder:
         if entry.instances is None:
             return None
         settings = self._settings if entry.is_fresh else self._stale_settings
-        if entry.is_fresh and entry.found is not None and entry.found.ttl_s is not None:
-            settings = replace(settings, ttl_s=entry.found.ttl_s)
+        if (
+            entry.is_fresh
+            and entry.query_result is not None
+            and entry.query_result.ttl_s is not None
+        ):
+            settings = replace(settings, ttl_s=entry.query_result.ttl_s)
         catalog = _SingleServiceCatalog(entry.instances, entry.version)
         answer = AnswerBuilder(settings, catalog, lambda _: (), getrandbits).answer(
             parsed, owner, kind, page_seed

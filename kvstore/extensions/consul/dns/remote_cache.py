@@ -72,10 +72,10 @@ class RemoteService:
     """Cache entry for a remote service or prepared query."""
 
     __slots__ = (
-        "found",
         "instances",
         "is_fresh",
         "name",
+        "query_result",
         "remote",
         "task",
         "used_at",
@@ -84,12 +84,15 @@ class RemoteService:
     )
 
     def __init__(
-        self, remote: RemoteDatacenter, name: ServiceName, found: RemoteQueryResult | None = None
+        self,
+        remote: RemoteDatacenter,
+        name: ServiceName,
+        query_result: RemoteQueryResult | None = None,
     ) -> None:
         self.remote = remote
         self.name = name
         """Name of the service or prepared query."""
-        self.found = found
+        self.query_result = query_result
         """The prepared query's result, or None if this entry is a service."""
         self.instances: Sequence[Instance] | None = None
         """The routable instances, or None if unknown."""
@@ -111,14 +114,14 @@ class RemoteService:
     def update(
         self,
         instances: Sequence[Instance] | None,
-        found: RemoteQueryResult | None = None,
+        query_result: RemoteQueryResult | None = None,
         *,
         is_fresh: bool = True,
     ) -> None:
         """Updates the entry, and its version if anything changed."""
-        state = instances, found or self.found, is_fresh
-        if state != (self.instances, self.found, self.is_fresh):
-            self.instances, self.found, self.is_fresh = state
+        state = instances, query_result or self.query_result, is_fresh
+        if state != (self.instances, self.query_result, self.is_fresh):
+            self.instances, self.query_result, self.is_fresh = state
             self.version = next(_versions)
 
 
@@ -209,7 +212,7 @@ class RemoteCache(Collector):
         try:
             while loop.time() - entry.used_at < limits.REMOTE_IDLE_S:
                 try:
-                    index, instances, found = await self._fetch(entry, index)
+                    index, instances, query_result = await self._fetch(entry, index)
                 except (OSError, ValueError) as error:
                     if not entry.remote.is_unreachable:
                         self._log_error(entry, str(error))
@@ -225,10 +228,10 @@ class RemoteCache(Collector):
                     continue
                 fetched_at = loop.time()
                 self._last_errors.pop(entry.remote.name, None)
-                entry.update(instances, found)
+                entry.update(instances, query_result)
                 self._wake(entry)
                 if counted < 0:
-                    can_watch = index or entry.found is not None
+                    can_watch = index or entry.query_result is not None
                     if not can_watch or not self._has_capacity(entry, instances):
                         break
                     self._watched[entry.remote.name] += 1
@@ -236,7 +239,9 @@ class RemoteCache(Collector):
                 self._watched_instances += len(instances) - counted
                 counted = len(instances)
                 await asyncio.sleep(
-                    limits.REMOTE_POLL_DELAY_S if entry.found is None else limits.REMOTE_UNWATCHED_S
+                    limits.REMOTE_POLL_DELAY_S
+                    if entry.query_result is None
+                    else limits.REMOTE_UNWATCHED_S
                 )
             else:
                 return
@@ -246,7 +251,7 @@ class RemoteCache(Collector):
             if counted >= 0:
                 self._watched[entry.remote.name] -= 1
                 self._watched_instances -= counted
-            self._entries.pop((entry.remote.name, entry.name, entry.found is not None), None)
+            self._entries.pop((entry.remote.name, entry.name, entry.query_result is not None), None)
             # Cached responses still refer to the entry. Invalidate them and release the instances.
             entry.instances = None
             entry.version = next(_versions)
@@ -268,7 +273,7 @@ class RemoteCache(Collector):
         Raises OSError, or ValueError for an invalid response.
         """
         name = quote(entry.name.service, safe="")
-        if entry.found is not None:
+        if entry.query_result is not None:
             path = f"query/{name}/execute?limit={limits.ANSWER_INSTANCES_MAX}&"
             try:
                 _, body = await self._get(entry.remote, path, limits.REMOTE_TIMEOUT_S)
@@ -276,8 +281,8 @@ class RemoteCache(Collector):
                 if error.status != HTTPStatus.NOT_FOUND:
                     raise
                 return 0, (), RemoteQueryResult()
-            found, instances = await self._run_to_end(read_query_result(body, entry.name))
-            return 0, _in_order(instances), found
+            query_result, instances = await self._run_to_end(read_query_result(body, entry.name))
+            return 0, _in_order(instances), query_result
         path, timeout_s = f"health/service/{name}?", limits.REMOTE_TIMEOUT_S
         if index:
             path += f"index={index}&wait={limits.REMOTE_BLOCKING_WAIT_S}s&"

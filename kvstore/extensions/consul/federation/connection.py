@@ -21,11 +21,11 @@ class Connection(asyncio.Protocol):
     """A client connection. Call `send`, then `head`, then `read_chunk` until it returns b"". All
     errors are OSErrors."""
 
-    __slots__ = ("_body", "_error", "_reply", "_transport", "_waiter", "idle_since", "reused")
+    __slots__ = ("_body", "_error", "_parser", "_transport", "_waiter", "idle_since", "reused")
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._reply: ResponseParser | None = None
+        self._parser: ResponseParser | None = None
         self._body = b""
         self._error: ConnectionError | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -41,11 +41,11 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._reply is None or self._reply.done:
+        if self._parser is None or self._parser.done:
             self.close()  # unsolicited data
             return
         try:
-            self._body += self._reply.feed(data)
+            self._body += self._parser.feed(data)
         except BadResponseError as error:
             self._error = error
             self.close()
@@ -55,9 +55,9 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        if self._reply is not None and self._error is None:
+        if self._parser is not None and self._error is None:
             try:
-                self._reply.feed_eof()
+                self._parser.feed_eof()
             except BadResponseError as error:
                 self._error = error
         self._wake()
@@ -72,13 +72,13 @@ class Connection(asyncio.Protocol):
     def is_free(self) -> bool:
         """Whether the connection can take another request."""
         return self._transport is not None and (
-            self._reply is None or (self._reply.done and self._reply.keeps_alive)
+            self._parser is None or (self._parser.done and self._parser.keeps_alive)
         )
 
     def send(self, request: bytes, *, is_head: bool = False) -> None:
         """Sends a complete request."""
-        self.reused = self._reply is not None
-        self._reply = ResponseParser(to_head=is_head)
+        self.reused = self._parser is not None
+        self._parser = ResponseParser(to_head=is_head)
         self._body = b""
         if self._transport is None:
             raise ConnectionResetError("connection is closed")
@@ -86,18 +86,18 @@ class Connection(asyncio.Protocol):
 
     async def head(self, timeout_s: float = RESPONSE_TIMEOUT_S) -> ResponseHead:
         """Waits for the response's status and headers."""
-        reply = self._reply
-        assert reply is not None, "no request was sent"
-        while reply.head is None:
+        parser = self._parser
+        assert parser is not None, "no request was sent"
+        while parser.head is None:
             await self._wait_for_data(timeout_s)
-        return reply.head
+        return parser.head
 
     async def read_chunk(self) -> bytes:
         """Returns the next chunk of the body, or b"" at the end."""
-        reply = self._reply
-        assert reply is not None, "no request was sent"
+        parser = self._parser
+        assert parser is not None, "no request was sent"
         while not self._body:
-            if reply.done:
+            if parser.done:
                 return b""
             await self._wait_for_data(READ_TIMEOUT_S)
         read_chunk, self._body = self._body, b""

@@ -24,12 +24,14 @@ class Datacenters(Collector):
         self.own = settings.own
         self._failover = settings.failover
         self._settings = settings
-        self._trust = TlsContextLoader(settings.ca_file)
+        self._tls_contexts = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
             url.startswith("https:") for urls in settings.urls.values() for url in urls
         )
         self.remotes = {
-            name: RemoteDatacenter(name, urls, self._trust, settings.token_files.get(name, ""))
+            name: RemoteDatacenter(
+                name, urls, self._tls_contexts, settings.token_files.get(name, "")
+            )
             for name, urls in settings.urls.items()
         }
         """Remote datacenters by name."""
@@ -39,14 +41,14 @@ class Datacenters(Collector):
     def check_files(self) -> None:
         """Reads the CA and token files without an event loop. Raises `UnusableFileError`."""
         if self._uses_tls and self._settings.ca_file:
-            self._trust.load()
+            self._tls_contexts.load()
         for path in self._settings.token_files.values():
             load_token(path)
 
     async def open(self) -> None:
         """Loads the configured CA and token files. Raises `UnusableFileError`."""
         if self._uses_tls:
-            await self._trust.context()
+            await self._tls_contexts.context()
         for remote in self.remotes.values():
             await remote.token()
         if self._failover == (NEAREST,):

@@ -67,7 +67,7 @@ class RemoteDatacenter:
     """A remote datacenter. Send requests with `request`, and call `close` at shutdown."""
 
     def __init__(
-        self, name: str, urls: Sequence[str], trust: TlsContextLoader, token_file: str = ""
+        self, name: str, urls: Sequence[str], tls_contexts: TlsContextLoader, token_file: str = ""
     ) -> None:
         self.name = name
         self.round_trip_s: float | None = None
@@ -76,7 +76,7 @@ class RemoteDatacenter:
         self.failed = 0
         self._servers = [_Server(url) for url in urls]
         """Ordered with the most recently successful server first."""
-        self._trust = trust
+        self._tls_contexts = tls_contexts
         self._token_file = token_file
         self._open: set[Connection] = set()
         self.is_unreachable = False
@@ -240,7 +240,7 @@ class RemoteDatacenter:
             if connection.is_free and connection.idle_since > oldest:
                 return connection
             self._drop(connection)
-        context = await self._trust.context() if server.secure else None
+        context = await self._tls_contexts.context() if server.secure else None
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, connection = await loop.create_connection(
