@@ -33,6 +33,17 @@ class CommandEntry(NamedTuple):
     section: str
 
 
+class LocalPort(NamedTuple):
+    """How `kvstore local --frontends` serves the listener --listen-NAME of the extension NAME."""
+
+    title: str
+    number: int
+    """The port that its clients expect, which the first member gets."""
+    is_http: bool = True
+    is_optional: bool = False
+    """Whether the cluster starts without the listener if the port is in use."""
+
+
 class Extension(NamedTuple):
     """Everything that one extension adds to the core."""
 
@@ -44,6 +55,7 @@ class Extension(NamedTuple):
     """Its flags of `kvstore serve`, by heading."""
     listeners: tuple[str, ...] = ()
     """Those flags that list client addresses. The core validates and binds them."""
+    local_port: LocalPort | None = None
     component: str = ""
     """Its part of a running member: a `kvstore.server.component.Configure` function."""
     always_on: bool = False

@@ -13,6 +13,7 @@ from kvstore.cli.options import RenamedOption
 from kvstore.server.local import LocalCluster, certificates, make_secrets_keys
 from kvstore.server.local_ports import (
     DEFAULT_BASE_PORT,
+    REGISTRY_APIS,
     LayoutError,
     choose_layout,
     port_free,
@@ -42,7 +43,9 @@ from kvstore.server.local_ports import (
     is_flag=True,
     cls=RenamedOption,
     old_name="--doors",
-    help="Also serve the Consul (port 8500), Eureka (8761) and ZooKeeper (2181) APIs.",
+    help="Also serve these APIs: "
+    + ", ".join(f"{each.title} (port {each.number})" for each in REGISTRY_APIS.values())
+    + ".",
 )
 @click.option(
     "--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory."
@@ -79,7 +82,7 @@ def local(
         elif not layout.secrets_key_file:
             make_secrets_keys(directory)
         if frontends:
-            layout = replace(layout, zookeeper=_check_frontend_ports(nodes))
+            layout = replace(layout, omitted_apis=_check_frontend_ports(nodes))
         layout.save(directory)
     except LayoutError as error:
         raise click.ClickException(str(error)) from None
@@ -105,22 +108,24 @@ def local(
     sys.exit(asyncio.run(supervise()))
 
 
-def _check_frontend_ports(nodes: int) -> bool:
-    """Checks that the Consul and Eureka ports are free, and returns whether ZooKeeper's are.
+def _check_frontend_ports(nodes: int) -> frozenset[str]:
+    """Checks that the registry APIs' ports are free, and returns the optional APIs to omit.
 
     Clients expect these ports, so there is no fallback.
     """
     ports = [each for index in range(nodes) for each in registry_api_ports(index).items()]
     busy = [(name, port) for name, port in ports if not port_free(port)]
     for name, port in busy:
-        if name != "zookeeper":
+        if not REGISTRY_APIS[name].is_optional:
             raise LayoutError(
                 f"--frontends: {name} port {port} is already in use; stop the process that "
                 "listens on it"
             )
-    if busy:
-        click.echo(f"ZooKeeper clients are not served, because port {busy[0][1]} is in use")
-    return not busy
+    omitted = dict(reversed(busy))
+    for name, port in omitted.items():
+        title = REGISTRY_APIS[name].title
+        click.echo(f"{title} clients are not served, because port {port} is in use")
+    return frozenset(omitted)
 
 
 def _make_certificates(directory: Path) -> None:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.server.flags import ETCD_PREFIX, OWN_PREFIX
-from kvstore.server.local_ports import Layout, MemberPorts
+from kvstore.server.local_ports import REGISTRY_APIS, Layout, MemberPorts
 
 if TYPE_CHECKING:
     from kvstore.security.pki_directory import PkiDirectory
@@ -296,8 +296,8 @@ class LocalCluster:
             f"  web UI     {self._layout.scheme}://127.0.0.1:{first.http}/",
             *dns,
             *(
-                f"  {name:<9}  {'' if name == 'zookeeper' else url}127.0.0.1:{registry_apis[name]}"
-                for name in registry_apis
+                f"  {name:<9}  {url if REGISTRY_APIS[name].is_http else ''}127.0.0.1:{port}"
+                for name, port in registry_apis.items()
             ),
             "Try these commands (etcdctl works too):",
             f"  {kvstore} put greeting hello",

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.base.extension import installed
+
 DEFAULT_BASE_PORT = 2379
 MAX_NODES = 7
 """etcd's recommended maximum, because every write waits for a majority."""
@@ -57,8 +59,8 @@ class Layout:
     """Whether peers and clients use TLS. Fixed at the first start, because members store URLs."""
     secrets_key_file: str = ""
     """The encryption key file for secrets and identities. If empty, a generated one is used."""
-    zookeeper: bool = True
-    """Whether the registry APIs include ZooKeeper's. Not saved."""
+    omitted_apis: frozenset[str] = frozenset()
+    """The optional registry APIs whose ports are in use. Not saved."""
 
     @property
     def scheme(self) -> str:
@@ -67,7 +69,7 @@ class Layout:
     def registry_apis(self, index: int) -> dict[str, int]:
         """Returns the ports of the registry APIs that a member serves with --frontends."""
         ports = registry_api_ports(index)
-        return {name: ports[name] for name in ports if self.zookeeper or name != "zookeeper"}
+        return {name: ports[name] for name in ports if name not in self.omitted_apis}
 
     def save(self, directory: Path) -> None:
         """Saves the layout in the cluster's directory."""
@@ -76,13 +78,13 @@ class Layout:
         (directory / _FILE).write_text(json.dumps(fields, indent=1) + "\n")
 
 
-_REGISTRY_API_PORTS: Final = {"consul": 8500, "eureka": 8761, "zookeeper": 2181}
-"""The default ports of Consul, Eureka and ZooKeeper."""
+REGISTRY_APIS: Final = {each.name: each.local_port for each in installed() if each.local_port}
+"""The extensions that --frontends enables."""
 
 
 def registry_api_ports(index: int) -> dict[str, int]:
-    """Returns a member's Consul, Eureka and ZooKeeper ports. Index 0 gets the default ports."""
-    return {name: port + _NARROW_STEP * index for name, port in _REGISTRY_API_PORTS.items()}
+    """Returns the ports of a member's registry APIs. Index 0 gets the default ports."""
+    return {name: port.number + _NARROW_STEP * index for name, port in REGISTRY_APIS.items()}
 
 
 def port_free(port: int) -> bool:

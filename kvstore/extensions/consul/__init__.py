@@ -6,7 +6,7 @@ datacenters, and `dns` adds them and prepared queries to the DNS server. `import
 `config_files` read an existing Consul deployment.
 """
 
-from kvstore.base.extension import Extension
+from kvstore.base.extension import Extension, LocalPort
 from kvstore.extensions.consul.flags import CONSUL_FLAGS
 
 EXTENSION = Extension(
@@ -15,6 +15,7 @@ EXTENSION = Extension(
     tables="declarations:TABLES",
     agent="config_files:ADDON",
     listeners=("listen-consul",),
+    local_port=LocalPort("Consul", 8500),
     component="component:configure_consul",
     dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",

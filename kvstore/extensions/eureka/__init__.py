@@ -4,13 +4,14 @@ Start with the routes in `app`. `model` converts between Eureka's records and in
 `importer` reads an existing Eureka server.
 """
 
-from kvstore.base.extension import Extension
+from kvstore.base.extension import Extension, LocalPort
 from kvstore.extensions.eureka.flags import EUREKA_FLAGS
 
 EXTENSION = Extension(
     __name__,
     flags={"Eureka API": EUREKA_FLAGS},
     listeners=("listen-eureka",),
+    local_port=LocalPort("Eureka", 8761),
     component="component:configure_eureka",
     audit_rules="component:AUDIT_RULES",
     import_source="importer:EurekaSourceKind",

@@ -5,7 +5,7 @@ Start with the requests in `messages` and the `session` that executes them. The 
 synchronizes discovery nodes with the registry, and `importer` reads an existing ensemble.
 """
 
-from kvstore.base.extension import CommandEntry, Extension
+from kvstore.base.extension import CommandEntry, Extension, LocalPort
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
 
 EXTENSION = Extension(
@@ -13,6 +13,7 @@ EXTENSION = Extension(
     requires=("doctor",),
     flags={"ZooKeeper API": ZOOKEEPER_FLAGS},
     listeners=("listen-zookeeper",),
+    local_port=LocalPort("ZooKeeper", 2181, is_http=False, is_optional=True),
     component="component:configure_zookeeper",
     rpcs={"kvstore.zookeeper.v1.ZooKeeper": {"admin": "ImportNodes"}},
     commands={
