@@ -1,6 +1,7 @@
 """Runs the same health checks in real Consul and in a member, and compares states and outputs.
 
-Where the installed Consul predates a field, `tests/unit/model/checks/test_consul.py` covers it.
+Where the installed Consul predates a field,
+`tests/unit/extensions/consul/test_check_conversion.py` covers it.
 """
 
 from __future__ import annotations

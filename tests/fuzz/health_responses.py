@@ -12,7 +12,7 @@ from kvstore.model.checks.limits import OUTPUT_BYTES_MAX
 from kvstore.model.checks.probes import decode_body
 from kvstore.model.checks.spec import BadCheckError
 from tests.fuzz.registry import Feed, Target, stateless
-from tests.unit.model.checks.test_consul import BODIES
+from tests.unit.extensions.consul.test_check_conversion import BODIES
 from tests.unit.model.checks.test_probes_over_tls import RESPONSES, check_response
 
 __all__ = ("TARGETS",)

@@ -13,7 +13,7 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.frontends import Frontends, http_frontends
-from tests.unit.frontends.dns.test_prepared_queries import serving_dns
+from tests.unit.extensions.consul.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop

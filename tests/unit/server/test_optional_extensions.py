@@ -1,0 +1,86 @@
+"""A member loads only the extensions that are on, and runs without any."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import dns.message
+import dns.query
+import dns.rcode
+
+import kvstore
+from kvstore.base.extension import installed
+from kvstore.client import Client
+from tests.support.builds import environment
+from tests.support.servers import free_ports
+
+SERVE = """
+import json, logging, sys
+from kvstore.cli.main import main
+from kvstore.server.daemon import READY_LINE
+
+def report(record):
+    if record.msg == READY_LINE:
+        print(json.dumps({"dns": record.dns, "modules": list(sys.modules)}), flush=True)
+    return True
+
+logging.getLogger("kvstore.server.daemon").addFilter(report)
+main()
+"""
+
+
+@contextmanager
+def serving(directory: Path, *flags: str) -> Iterator[dict[str, Any]]:
+    """Runs `kvstore serve` in a directory, which may hold its own `kvstore` package."""
+    client, peer, http = (f"http://127.0.0.1:{port}" for port in free_ports(3))
+    command = [
+        *(sys.executable, "-c", SERVE, "serve", "--stop-on-stdin-eof", *flags),
+        *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
+        *(f"--listen-peer-urls={peer}", f"--listen-client-http-urls={http}"),
+    ]
+    env, pipe = environment(), subprocess.PIPE
+    env["PYTHONPATH"] = f"{directory}{os.pathsep}{env['PYTHONPATH']}"
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, cwd=directory, env=env) as it:
+        assert it.stdout is not None
+        yield {"endpoint": client, **json.loads(it.stdout.readline())}
+    assert it.returncode == 0
+
+
+def test_extensions_that_are_off_load_only_their_declarations(tmp_path: Path) -> None:
+    with serving(tmp_path) as member:
+        modules = member["modules"]
+    off = [each for each in installed() if not each.always_on and not each.routes]
+    assert len(off) >= 6
+    for each in off:
+        loaded = {name for name in modules if name.startswith(f"{each.package}.")}
+        declarations = {f"{each.package}.{name}" for name in ("flags", "declarations")}
+        assert loaded <= declarations
+
+
+def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
+    (tmp_path / "kvstore").mkdir()
+    for path in Path(kvstore.__file__).parent.iterdir():
+        if path.name != "extensions":
+            (tmp_path / "kvstore" / path.name).symlink_to(path)
+    with serving(tmp_path, "--listen-dns=127.0.0.1:0") as member:
+        assert "kvstore.extensions" not in member["modules"]
+        host, _, port = member["dns"][0].partition(":")
+
+        def resolve(name: str) -> dns.message.Message:
+            return dns.query.udp(dns.message.make_query(name, "A"), host, 10, int(port))
+
+        with (
+            Client(member["endpoint"]) as client,
+            client.services.register("web", address="10.0.0.1", port=80),
+        ):
+            for name in ("web.default.svc.kv.local", "web.service.consul"):
+                assert [str(each) for each in resolve(name).answer[0]] == ["10.0.0.1"]
+            for name in ("web.query.consul", "web.service.dc2.consul", "n1.node.consul"):
+                assert resolve(name).rcode() == dns.rcode.NXDOMAIN
