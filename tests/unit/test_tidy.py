@@ -293,7 +293,7 @@ PURE_MODULES = {
     "kvstore/model": "gateway_hostnames instances limits names times foreign_names",
     "kvstore/model/checks": "limits spec thresholds",
     "kvstore/registry": "lifecycle liveness self_preservation",
-    "kvstore/frontends/dns": "answers cache limits records settings wire",
+    "kvstore/frontends/dns": "answers limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",
     "kvstore/extensions/consul": "body_fields check_definitions check_states filtering limits "

@@ -23,6 +23,9 @@ from tests.support.servers import free_ports
 
 SERVE = """
 import json, logging, sys
+
+# The finder of an editable installation would supply the packages that are missing.
+sys.meta_path = [each for each in sys.meta_path if "editable" not in each.__module__]
 from kvstore.cli.main import main
 from kvstore.server.daemon import READY_LINE
 
