@@ -43,9 +43,9 @@ class ComponentContext:
     """Returns what HTTP handlers need. aiohttp must already be loaded."""
     middlewares: list[Middleware] = field(default_factory=list)
     """Middlewares for the HTTP APIs, outermost first."""
-    with_client_port: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
-    """Listeners that the health endpoints vouch for and that have no requests to finish. Entered
-    after the client port opens but before HTTP does, and exited as soon as the shutdown begins."""
+    until_shutdown: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
+    """Like `while_serving`, for listeners that have no requests to finish. Entered before it, and
+    exited as soon as the shutdown begins."""
     while_serving: list[AbstractAsyncContextManager[object]] = field(default_factory=list)
     """Listeners and background work. Entered once the member has caught up and its client port is
     open, and exited after that port has closed."""

@@ -3,7 +3,7 @@
 The order matters. Port conflicts are detected before the data directory is touched. A new member
 opens no API until it has caught up for the first time (`startup`), so no front end needs its own
 check; meanwhile HTTP serves only probes and metrics. The client port opens once there is a leader,
-or after a timeout. HTTP opens next, so that /health and /readyz pass only when the client port is
+or after a timeout. HTTP opens last, so that /health and /readyz pass only when every other port is
 open. The member reports readiness when every API responds. On shutdown the front ends close before
 the member does, and the member transfers leadership.
 """
@@ -219,11 +219,11 @@ class _Server:
             config.grpc, config.client_urls, api.table, http1, self._tls_acceptor("grpc")
         )
         self._client_port.push_async_callback(self._drain, grpc)
-        for each in context.with_client_port:
+        for each in context.until_shutdown:
             await self._streams.enter_async_context(each)
-        http.open(ports.http, ports.metrics, self._tls_acceptor("http"))
         for each in context.while_serving:
             await self._serving.enter_async_context(each)
+        http.open(ports.http, ports.metrics, self._tls_acceptor("http"))
         await startup.wait_for_learner(node)
         await http.wait_ready()
 

@@ -36,7 +36,7 @@ class DnsConfig:
     def component(self, context: ComponentContext) -> None:
         """The `Component` that serves DNS, if it is enabled."""
         if self.addresses:
-            context.with_client_port.append(_serving(self.settings, context))
+            context.until_shutdown.append(_serving(self.settings, context))
 
 
 def build_dns_config(settings: Settings) -> DnsConfig:
