@@ -18,7 +18,6 @@ import dns.rcode
 import kvstore
 from kvstore.base.extension import installed
 from kvstore.client import Client
-from kvstore.client.registry import Registry
 from tests.support.builds import environment
 from tests.support.servers import free_ports
 
@@ -82,7 +81,7 @@ def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
 
         with (
             Client(member["endpoint"]) as client,
-            Registry(client).register("web", address="10.0.0.1", port=80),
+            client.registry.register("web", address="10.0.0.1", port=80, drain=0),
         ):
             for name in ("web.default.svc.kv.local", "web.service.consul"):
                 assert [str(each) for each in resolve(name).answer[0]] == ["10.0.0.1"]
