@@ -2,22 +2,24 @@
 
 Start with the routes in `app`, and with `view`, which presents the catalog as Consul's nodes,
 services and checks. `model` defines how Consul's records are stored. `federation` queries other
-datacenters, and `dns` adds them and prepared queries to the DNS server. `importer` and
-`config_files` read an existing Consul deployment.
+datacenters, and `dns` adds them and prepared queries to the DNS server. `component` validates the
+flags. `importer` and `config_files` read an existing Consul deployment.
 """
 
-from kvstore.base.extension import Extension
+from kvstore.base.extension import Extension, LocalPort
 from kvstore.extensions.consul.flags import CONSUL_FLAGS
 
 EXTENSION = Extension(
     __name__,
     flags={"Consul API and remote datacenters": CONSUL_FLAGS},
-    tables="tables:TABLES",
+    tables="declarations:TABLES",
     agent="config_files:ADDON",
     listeners=("listen-consul",),
+    local_port=LocalPort("Consul", 8500),
     component="component:configure_consul",
+    dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
-    audit_rules="audit_rules:AUDIT_RULES",
+    audit_rules="declarations:AUDIT_RULES",
     import_source="importer:ConsulSourceKind",
 )

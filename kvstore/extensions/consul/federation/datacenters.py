@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.extensions.consul.federation.credentials import TlsContextLoader
-from kvstore.extensions.consul.federation.limits import MEASURE_INTERVAL_S
+from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.federation.settings import NEAREST, DatacentersSettings
+from kvstore.extensions.consul.limits import MEASURE_INTERVAL_S
 
 
 class Datacenters(Collector):
@@ -22,22 +23,32 @@ class Datacenters(Collector):
     def __init__(self, settings: DatacentersSettings) -> None:
         self.own = settings.own
         self._failover = settings.failover
-        self._trust = TlsContextLoader(settings.ca_file)
+        self._settings = settings
+        self._tls_contexts = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
             url.startswith("https:") for urls in settings.urls.values() for url in urls
         )
         self.remotes = {
-            name: RemoteDatacenter(name, urls, self._trust, settings.token_files.get(name, ""))
+            name: RemoteDatacenter(
+                name, urls, self._tls_contexts, settings.token_files.get(name, "")
+            )
             for name, urls in settings.urls.items()
         }
         """Remote datacenters by name."""
         self._measured_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
 
+    def check_files(self) -> None:
+        """Reads the CA and token files without an event loop. Raises `UnusableFileError`."""
+        if self._uses_tls and self._settings.ca_file:
+            self._tls_contexts.load()
+        for path in self._settings.token_files.values():
+            load_token(path)
+
     async def open(self) -> None:
         """Loads the configured CA and token files. Raises `UnusableFileError`."""
         if self._uses_tls:
-            await self._trust.context()
+            await self._tls_contexts.context()
         for remote in self.remotes.values():
             await remote.token()
         if self._failover == (NEAREST,):
@@ -116,3 +127,27 @@ class Datacenters(Collector):
                 distance.add_metric([name], remote.round_trip_s)
         yield requests
         yield distance
+
+
+# ---- settings ------------------------------------------------------------------------------------
+
+
+NEAREST: Final = "nearest"
+"""Failover value that selects all remote datacenters, ordered by round-trip time."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatacentersSettings:
+    """Validated datacenter settings."""
+
+    own: str
+    """Name of the local datacenter."""
+    urls: Mapping[str, tuple[str, ...]]
+    """Consul API URLs by remote datacenter, such as `https://consul.dc2.example:8500`."""
+    failover: tuple[str, ...] = ()
+    """Datacenters that DNS fails over to, in order, when a service has no healthy local
+    instance."""
+    ca_file: str = ""
+    """CA bundle for verifying remote servers. If empty, the host's CAs are used."""
+    token_files: Mapping[str, str] = field(default_factory=dict)
+    """Files with the token that DNS lookups send, by datacenter."""

@@ -1,0 +1,289 @@
+"""The steps that `daemon` takes to start a member. Those that fail raise ServerStopError."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.async_import import load
+from kvstore.errors import EtcdError, detach
+from kvstore.frontends.grpc.address import ListenError
+from kvstore.frontends.grpc.call import MethodTable
+from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
+from kvstore.frontends.grpc.http2.transport import Http2Transport
+from kvstore.security.settings import TlsWrapper
+from kvstore.server.binding import (
+    Listener,
+    Ports,
+    bind_dns,
+    bind_listeners,
+    check_free,
+    tls_wrapper,
+)
+from kvstore.server.config import GrpcConfig, ServerConfig
+from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
+from kvstore.server.http import serving_probes
+from kvstore.server.shutdown import startup_code
+from kvstore.server.urls import ListenUrl, merge_urls, parse_listen
+from kvstore.store.node.errors import StartupError
+from kvstore.store.node.node import Node
+from kvstore.store.storage.errors import StorageError
+
+if TYPE_CHECKING:
+    from kvstore.security.secret_encryption import SecretCipher
+    from kvstore.security.server_tls import Security
+
+_LOG = logging.getLogger(__name__)
+
+POLL_S: Final = 0.02
+CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
+_LOG_AFTER_S: Final = 1.0
+
+
+# ---- ports, files and keys -----------------------------------------------------------------------
+
+
+def check_ports(config: ServerConfig) -> None:
+    """Checks that the gRPC and peer ports can be bound, to fail before joining the cluster."""
+    check_free(config.client_urls, "listen-client-urls")
+    check_free(merge_urls(map(parse_listen, config.node.listen_peer_urls)), "listen-peer-urls")
+
+
+def bind_ports(config: ServerConfig, stack: ExitStack) -> Ports:
+    """Binds all other ports. A default HTTP port that is in use is skipped with a warning."""
+    http: list[Listener] = []
+    for url in config.http_urls:
+        try:
+            http += bind_listeners([url], "listen-client-http-urls", stack)
+        except ServerStopError as error:
+            if not config.http_on_client_urls:
+                raise
+            _LOG.warning("%s. HTTP is served on the client URLs only", error.message)
+    metrics = bind_listeners(config.metrics_urls, "listen-metrics-urls", stack)
+    dns = bind_dns(config.dns.addresses)
+    for each in (*dns.udp, *dns.tcp):
+        stack.enter_context(each)
+    extensions = {
+        flag: bind_listeners(urls, flag, stack) for flag, urls in config.extension_urls.items()
+    }
+    return Ports(http, metrics, dns, extensions)
+
+
+def prepare_directory(path: Path) -> None:
+    """Creates the data directory, and checks that this user can write to it."""
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except FileExistsError:
+        message = f"the data directory {path} is a file; set --data-dir to a directory"
+        raise ServerStopError(ExitCode.DATA_DIR, message) from None
+    except OSError as error:
+        raise ServerStopError(
+            ExitCode.DATA_DIR,
+            f"cannot create the data directory {path}: {error.strerror}; set --data-dir to a "
+            "writable location",
+        ) from None
+    if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+        raise ServerStopError(
+            ExitCode.DATA_DIR,
+            f"the data directory {path} is not writable by this user; change its owner or set "
+            "another --data-dir",
+        )
+    if path.stat().st_mode & 0o077:
+        _LOG.warning("the data directory is accessible to other users; restrict it with chmod 700")
+
+
+async def open_security(config: ServerConfig, stack: AsyncExitStack) -> Security | None:
+    """Loads the TLS modules and the certificates, if any URL uses TLS."""
+    if config.client_tls is None and config.peer_tls is None:
+        return None
+    await load("kvstore.security.server_tls")
+    from kvstore.security.pem_files import BadFileError
+    from kvstore.security.server_tls import Security
+
+    security = Security(config.client_tls, config.peer_tls)
+    stack.push_async_callback(security.close)
+    with usage_errors(BadFileError):
+        await security.open()
+    return security
+
+
+async def open_cipher(path: str) -> SecretCipher | None:
+    """Loads the encryption keys for secrets, if a key file is configured."""
+    if not path:
+        return None
+    await load("kvstore.security.secret_encryption")
+    from kvstore.security.pem_files import BadFileError
+    from kvstore.security.secret_encryption import SecretCipher
+
+    cipher = SecretCipher(path)
+    with usage_errors(BadFileError):
+        await cipher.open()
+    return cipher
+
+
+# ---- the member ----------------------------------------------------------------------------------
+
+
+async def start_node(node: Node, config: ServerConfig) -> None:
+    """Opens the data directory and joins the cluster."""
+    try:
+        await node.start()
+    except (StartupError, StorageError) as error:
+        raise ServerStopError(startup_code(error), str(error)) from error
+    except OSError as error:
+        peers = ", ".join(config.node.listen_peer_urls)
+        raise ServerStopError(
+            ExitCode.FAILED,
+            f"cannot listen for peers on {peers}: {error.strerror or error} (--listen-peer-urls)",
+        ) from error
+
+
+async def check_corruption(node: Node) -> None:
+    """Aborts the startup if this member's data differs from that of its peers."""
+    differing = await node.background_tasks.corruption_checker.differing()
+    if differing:
+        raise ServerStopError(
+            ExitCode.CORRUPT,
+            "InitialCorruptCheck failed: this member's data differs from that of "
+            f"{', '.join(f'{each:x}' for each in differing)}, and no majority agrees with "
+            "it. If the other members agree with each other (see `kvstore endpoint hashkv`), "
+            f"replace this member: run `kvstore member replace {node.member_id:x}` on "
+            "another member's host and follow the instructions.",
+        )
+
+
+# ---- readiness -----------------------------------------------------------------------------------
+# After starting, a member publishes its client URLs through the log. Once it has applied that
+# entry, it has also applied every write that the cluster acknowledged before its first start. The
+# state is durable, so the same check works after a restart and needs no quorum.
+
+
+def has_data(node: Node) -> bool:
+    """Returns whether the member has caught up at least once, or was restored from a backup."""
+    members = node.machine.members
+    own = members.get(node.member_id)
+    if own is None:
+        return False
+    if own.client_urls:
+        return True
+    # Only a restore produces keys before any member has published its client URLs.
+    return node.revision > 1 and not any(each.client_urls for each in members.values())
+
+
+async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapper | None) -> None:
+    """Serves only probes and metrics until the member has caught up for the first time."""
+    with ExitStack() as temporary:
+        # Probes may use the client ports too. The gRPC server binds them again afterwards.
+        urls = config.client_urls if config.http_on_client_urls else ()
+        client = bind_listeners(urls, "listen-client-urls", temporary)
+        listeners = [*ports.http, *ports.metrics, *client]
+        async with serving_probes(listeners, tls, config.host_whitelist, lambda: CATCHING_UP, node):
+            await wait_for_data(node)
+
+
+async def wait_for_data(node: Node) -> None:
+    """Waits for `has_data` without a timeout, because an empty response is worse than none."""
+    notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, CATCHING_UP)
+    try:
+        while not has_data(node):  # noqa: ASYNC110 - the node has no event for this
+            await asyncio.sleep(POLL_S)
+    finally:
+        notice.cancel()
+
+
+async def wait_for_leader(node: Node, timeout_s: float) -> None:
+    """Waits for a leader, with a timeout, because serializable reads work without one."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while not node.leader_id:
+        if loop.time() >= deadline:
+            _LOG.warning(
+                "no leader after %g s: serving anyway; writes and linearizable reads will "
+                "fail until more members are up",
+                timeout_s,
+            )
+            return
+        await asyncio.sleep(POLL_S)
+
+
+async def wait_until_published(node: Node, timeout_s: float) -> None:
+    """Waits until the member list has this member's current name and client URLs.
+
+    They may have changed since the last start. Publishing them needs a leader.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while node.leader_id and not node.background_tasks.published:
+        if loop.time() >= deadline:
+            _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
+            return
+        await asyncio.sleep(POLL_S)
+
+
+async def wait_for_learner(node: Node) -> None:
+    """Waits until a learner has caught up, so that it can be promoted once it reports readiness."""
+    while node.is_learner:
+        try:
+            await node.background_tasks.staleness.confirm()
+        except EtcdError as error:
+            detach(error)
+            await asyncio.sleep(POLL_S)
+        else:
+            return
+
+
+# ---- the client port -----------------------------------------------------------------------------
+
+
+_NEVER_MS = 2**31 - 1
+"""The value that replaces a keepalive time of 0, which means never."""
+
+
+class GrpcServer:
+    """The running gRPC server."""
+
+    def __init__(self, transport: Http2Transport, addresses: list[str]) -> None:
+        self.stop = transport.stop
+        self.addresses = addresses
+        """The bound addresses, as host:port or unix:path."""
+
+
+async def start_grpc_server(
+    config: GrpcConfig,
+    urls: Sequence[ListenUrl],
+    table: MethodTable,
+    http1: ProtocolFactory | None = None,
+    tls: TlsWrapper | None = None,
+) -> GrpcServer:
+    """Starts serving on all URLs. Raises ServerStopError.
+
+    `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs.
+    """
+    transport = Http2Transport(
+        table,
+        max_request_bytes=config.max_request_bytes,
+        max_concurrent_streams=config.max_concurrent_streams,
+        keepalive_time_ms=int(config.keepalive_interval_s * 1000) or _NEVER_MS,
+        keepalive_timeout_ms=int(config.keepalive_timeout_s * 1000) or _NEVER_MS,
+        min_client_ping_ms=int(config.keepalive_min_time_s * 1000),
+        http1=http1,
+    )
+    addresses: list[str] = []
+    try:
+        for url in urls:
+            addresses += await transport.listen(_target(url), tls_wrapper(url, tls))
+        await transport.start()
+    except ListenError as error:
+        raise ServerStopError(ExitCode.FAILED, f"{error} (--listen-client-urls)") from error
+    return GrpcServer(transport, addresses)
+
+
+def _target(url: ListenUrl) -> str:
+    if url.is_unix:
+        return f"unix:{url.path}"
+    return f"[{url.host}]:{url.port}" if ":" in url.host else f"{url.host}:{url.port}"
