@@ -213,7 +213,7 @@ async def send(port: int, request: RawRequest) -> None:
 
 
 REQUESTS = dict(abusive_requests())
-SLOW = ("scattered values", "numbers")
+SLOW = ("scattered values", "numbers", "stall in the middle")
 
 
 @pytest.mark.parametrize(

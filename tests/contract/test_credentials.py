@@ -327,6 +327,9 @@ def request_for(path: str) -> bytes:
     return request.SerializeToString()
 
 
+@pytest.mark.parametrize(
+    "secured", [pytest.param("simple", marks=pytest.mark.slow), "jwt"], indirect=True
+)
 def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
     def outcome(path: str, credential: Credential) -> str:
         method, token = secured.member.channel(credential).stream_stream(path), credential.token
@@ -362,7 +365,7 @@ def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
     )
 
 
-@jwt_is_slow
+@pytest.mark.slow
 def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:
     """The table includes the `api_handlers` of all extensions."""
     for credential in invalid_credentials(secured).values():

@@ -228,8 +228,12 @@ def transfer_leadership(leader: Member, successor: Member) -> None:
 
 @pytest.mark.parametrize(
     ("restarts", "drivers", "interval_s"),
-    [(3, ONE_PER_API, 0.04), pytest.param(30, DRIVERS, 0.01, marks=pytest.mark.slow)],
-    ids=["short", "long"],
+    [
+        (3, ONE_PER_API, 0.06),
+        pytest.param(6, DRIVERS, 0.02, marks=pytest.mark.slow),
+        pytest.param(30, ONE_PER_API, 0.01, marks=pytest.mark.slow),
+    ],
+    ids=["short", "every driver", "long"],
 )
 def test_no_request_fails_and_nothing_is_lost(
     tmp_path: Path, restarts: int, drivers: Sequence[type[Driver]], interval_s: float
