@@ -1,4 +1,4 @@
-"""Generates the mesh resource reference from the schema tables.
+"""Generates the mesh resource reference from the field declarations.
 
 Run `python -m kvstore.extensions.mesh.documentation docs/reference/mesh-resources.md` to regenerate
 the page. A test checks that it is current.

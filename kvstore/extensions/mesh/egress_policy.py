@@ -1,11 +1,21 @@
-"""Model of the Sidecar resource, which controls egress to hosts outside the mesh."""
+"""The Sidecar resource, which controls egress to hosts outside the mesh."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated, Final
 
 from kvstore.extensions.mesh.common_types import Labels
+from kvstore.extensions.mesh.schema.fields import Field, Message, fields_of
+from kvstore.extensions.mesh.schema.scalars import LABELS, TEXT, choice
+
+_EGRESS_UNSUPPORTED: Final = (
+    "each proxy already receives only the services that its application calls; remove this field"
+)
+
+
+def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
+    return labels
 
 
 class OutboundMode(StrEnum):
@@ -16,11 +26,62 @@ class OutboundMode(StrEnum):
     """Only external hosts that a ServiceEntry declares are allowed."""
 
 
+OUTBOUND: Final = Message(
+    "OutboundTrafficPolicy",
+    "",
+    lambda mode=OutboundMode.ALLOW_ANY: mode,
+    (
+        Field(
+            "mode",
+            choice(OutboundMode),
+            "`REGISTRY_ONLY` allows only services, the local host and ServiceEntry hosts; default "
+            "`ALLOW_ANY`",
+        ),
+    ),
+)
+_WORKLOAD_SELECTOR: Final = Message(
+    "WorkloadSelector (Sidecar)",
+    "",
+    _labels,
+    (Field("labels", LABELS, "labels to match", required=True),),
+)
+
+
 @dataclass(frozen=True, slots=True)
 class EgressPolicy:
     """The egress policy of workloads with traffic interception."""
 
-    selector: Labels = field(default_factory=dict)
-    """Selects workloads in the resource's namespace. Empty selects all of them."""
-    outbound_traffic_policy: OutboundMode | None = None
-    """None uses the mesh setting."""
+    selector: Annotated[
+        Labels,
+        Field("workloadSelector", _WORKLOAD_SELECTOR, "workloads in this namespace; default: all"),
+    ] = field(default_factory=dict)
+    outbound_traffic_policy: Annotated[
+        OutboundMode | None,
+        OUTBOUND,
+        "allowed destinations; default: the [mesh](#istiooperator) setting",
+    ] = None
+
+
+SIDECAR: Final = Message(
+    "Sidecar",
+    "Controls egress to hosts outside the mesh. It is enforced only for workloads started with "
+    "`--transparent`, because others can bypass their sidecar. The most specific Sidecar applies: "
+    "by selector, then namespace, then mesh (`istio-system`).",
+    EgressPolicy,
+    (
+        *fields_of(EgressPolicy),
+        Field("egress", TEXT, "", unsupported=_EGRESS_UNSUPPORTED),
+        Field(
+            "ingress",
+            TEXT,
+            "",
+            unsupported="ports come from the instance's registration; remove this field",
+        ),
+        Field(
+            "inboundConnectionPool",
+            TEXT,
+            "",
+            unsupported="connection limits are enforced by callers; use a DestinationRule",
+        ),
+    ),
+)

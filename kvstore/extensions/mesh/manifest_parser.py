@@ -14,9 +14,21 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.strict_yaml import DocumentError, SourceNode, node_from_json, parse_yaml_stream
-from kvstore.extensions.mesh.access import AuthorizationPolicy, RequestAuthentication
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.gateway import GatewayAnnotations
+from kvstore.extensions.mesh.access import (
+    AUTHORIZATION_POLICY,
+    PEER_AUTHENTICATION,
+    REQUEST_AUTHENTICATION,
+    AuthorizationPolicy,
+    RequestAuthentication,
+)
+from kvstore.extensions.mesh.egress_policy import SIDECAR
+from kvstore.extensions.mesh.endpoint_slices import (
+    DISCOVERY,
+    ENDPOINT_SLICE,
+    EndpointSlice,
+    with_labels,
+)
+from kvstore.extensions.mesh.gateway import GATEWAY, GatewayAnnotations
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Namespace, Route
 from kvstore.extensions.mesh.limits import (
@@ -34,16 +46,14 @@ from kvstore.extensions.mesh.names import (
     document_of_key,
     host_of_service,
 )
-from kvstore.extensions.mesh.registry_entries import KubernetesService
-from kvstore.extensions.mesh.routing import VirtualService
-from kvstore.extensions.mesh.schema.access import (
-    AUTHORIZATION_POLICY,
-    PEER_AUTHENTICATION,
-    REQUEST_AUTHENTICATION,
+from kvstore.extensions.mesh.registry_entries import (
+    KUBERNETES_SERVICE,
+    SERVICE_ENTRY,
+    WORKLOAD_ENTRY,
+    KubernetesService,
 )
+from kvstore.extensions.mesh.routing import VIRTUAL_SERVICE, VirtualService
 from kvstore.extensions.mesh.schema.annotations import read_annotations
-from kvstore.extensions.mesh.schema.endpoint_slices import DISCOVERY, ENDPOINT_SLICE, with_labels
-from kvstore.extensions.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKLOAD_ENTRY
 from kvstore.extensions.mesh.schema.fields import (
     FieldProblem,
     InvalidFieldsError,
@@ -51,19 +61,16 @@ from kvstore.extensions.mesh.schema.fields import (
     ParseLimitError,
     Reader,
 )
-from kvstore.extensions.mesh.schema.gateway import GATEWAY
 from kvstore.extensions.mesh.schema.namespaces import KUBERNETES_NAMESPACE
-from kvstore.extensions.mesh.schema.routing import VIRTUAL_SERVICE
-from kvstore.extensions.mesh.schema.settings import (
+from kvstore.extensions.mesh.schema.targets import with_selector
+from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
+from kvstore.extensions.mesh.settings import (
     INSTALLATION,
     ISTIO_OPERATOR,
     as_operator,
     has_settings,
 )
-from kvstore.extensions.mesh.schema.sidecar import SIDECAR
-from kvstore.extensions.mesh.schema.targets import with_selector
-from kvstore.extensions.mesh.schema.traffic import DESTINATION_RULE
-from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
+from kvstore.extensions.mesh.traffic import DESTINATION_RULE
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
 SCHEMA: Final[Mapping[Kind, Message]] = {

@@ -21,6 +21,7 @@ The Gateway API types are in `gateway_api.values`.
 
 All specs use these conventions:
 
+- An attribute declares the manifest field that sets it; see `schema.fields`.
 - Attributes have Istio's field names in snake case: `perTryTimeout` is `per_try_timeout_ms`.
 - Durations are in milliseconds. Fractions are in parts per million, or in percent where Istio uses
   whole percentages.

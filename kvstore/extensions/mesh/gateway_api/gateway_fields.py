@@ -1,9 +1,7 @@
 """Schemas of the Gateway API's Gateway and ListenerSet."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Protocol
 from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
@@ -35,6 +33,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Message,
     PresentFields,
     Scalar,
+    fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import LABELS, PORT, TEXT, choice
 
@@ -113,9 +112,6 @@ def namespaces_message(title: str, default: From) -> Message:
     )
 
 
-# ---- gateway fields -----------------------------------------------------------------------------
-
-
 # ---- listeners ----------------------------------------------------------------------------------
 
 
@@ -135,8 +131,18 @@ _SECRET: Final = Message(
 
 
 class _ListenerTls(NamedTuple):
-    is_passed: bool = False
-    certificates: tuple[Referent, ...] = ()
+    is_passed: Annotated[
+        bool,
+        Field(
+            "mode",
+            choice({"Terminate": False, "Passthrough": True}),
+            "default `Terminate`; `Passthrough` forwards TLS unchanged",
+        ),
+    ] = False
+    certificates: Annotated[
+        tuple[Referent, ...],
+        Field("certificateRefs", ListOf(_SECRET, 0, 2), "one RSA and one ECDSA"),
+    ] = ()
 
 
 def _check_tls(tls: _ListenerTls, _present: PresentFields) -> None:
@@ -152,13 +158,7 @@ _TLS: Final = Message(
     "",
     _ListenerTls,
     (
-        Field(
-            "mode",
-            choice({"Terminate": False, "Passthrough": True}),
-            "default `Terminate`; `Passthrough` forwards TLS unchanged",
-            "is_passed",
-        ),
-        Field("certificateRefs", ListOf(_SECRET, 0, 2), "one RSA and one ECDSA", "certificates"),
+        *fields_of(_ListenerTls),
         Field(
             "options",
             TEXT,
@@ -180,35 +180,27 @@ _KINDS: Final = {
 """The route kinds that each protocol supports."""
 
 
+_ROUTE_KIND: Final = Message(
+    "RouteGroupKind",
+    "",
+    lambda kind, group=GROUP: (group, kind),
+    (Field("kind", TEXT, "`HTTPRoute`", required=True), Field("group", TEXT, f"default `{GROUP}`")),
+)
+
+
 class _Allowed(NamedTuple):
-    namespaces: Namespaces = SAME
-    kinds: tuple[tuple[str, str], ...] | None = None
+    namespaces: Annotated[
+        Namespaces, namespaces_message("RouteNamespaces", From.SAME), "allowed namespaces"
+    ] = SAME
+    kinds: Annotated[
+        tuple[tuple[str, str], ...] | None,
+        ListOf(_ROUTE_KIND),
+        "default: all that the protocol supports",
+    ] = None
 
 
 _DEFAULT_ALLOWED: Final = _Allowed()
-_ALLOWED: Final = Message(
-    "AllowedRoutes",
-    "",
-    _Allowed,
-    (
-        Field("namespaces", namespaces_message("RouteNamespaces", From.SAME), "allowed namespaces"),
-        Field(
-            "kinds",
-            ListOf(
-                Message(
-                    "RouteGroupKind",
-                    "",
-                    lambda kind, group=GROUP: (group, kind),
-                    (
-                        Field("kind", TEXT, "`HTTPRoute`", required=True),
-                        Field("group", TEXT, f"default `{GROUP}`"),
-                    ),
-                )
-            ),
-            "default: all that the protocol supports",
-        ),
-    ),
-)
+_ALLOWED: Final = Message("AllowedRoutes", "", _Allowed)
 
 
 def _listener(
@@ -356,12 +348,24 @@ def _frontend(
     return default, dict(per_port)
 
 
-class _GatewayTls(NamedTuple):
-    frontend: tuple[ClientValidation, Mapping[int, ClientValidation]] = _NO_CLIENTS
-    backend: Referent | None = None
-
-
-_NO_TLS: Final = _GatewayTls()
+_PORT_TLS: Final = Message(
+    "TLSPortConfig",
+    "",
+    lambda port, tls: (port, tls),
+    (
+        Field("port", PORT, "listener port", required=True),
+        Field("tls", _VALIDATION, "overrides `default`", required=True),
+    ),
+)
+_FRONTEND_TLS: Final = Message(
+    "FrontendTLSConfig",
+    "",
+    _frontend,
+    (
+        Field("default", _VALIDATION, "for all ports", required=True),
+        Field("perPort", ListOf(_PORT_TLS), "per-port settings"),
+    ),
+)
 _BACKEND_TLS: Final = Message(
     "GatewayBackendTLS",
     "",
@@ -381,41 +385,19 @@ _BACKEND_TLS: Final = Message(
         ),
     ),
 )
-_GATEWAY_TLS: Final = Message(
-    "GatewayTLSConfig",
-    "",
-    _GatewayTls,
-    (
-        Field(
-            "frontend",
-            Message(
-                "FrontendTLSConfig",
-                "",
-                _frontend,
-                (
-                    Field("default", _VALIDATION, "for all ports", required=True),
-                    Field(
-                        "perPort",
-                        ListOf(
-                            Message(
-                                "TLSPortConfig",
-                                "",
-                                lambda port, tls: (port, tls),
-                                (
-                                    Field("port", PORT, "listener port", required=True),
-                                    Field("tls", _VALIDATION, "overrides `default`", required=True),
-                                ),
-                            )
-                        ),
-                        "per-port settings",
-                    ),
-                ),
-            ),
-            "client certificates",
-        ),
-        Field("backend", _BACKEND_TLS, "the gateway's own client certificate"),
-    ),
-)
+
+
+class _GatewayTls(NamedTuple):
+    frontend: Annotated[
+        tuple[ClientValidation, Mapping[int, ClientValidation]],
+        _FRONTEND_TLS,
+        "client certificates",
+    ] = _NO_CLIENTS
+    backend: Annotated[Referent | None, _BACKEND_TLS, "the gateway's own client certificate"] = None
+
+
+_NO_TLS: Final = _GatewayTls()
+_GATEWAY_TLS: Final = Message("GatewayTLSConfig", "", _GatewayTls)
 
 
 def _gateway(

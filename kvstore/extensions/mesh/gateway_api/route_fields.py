@@ -1,10 +1,8 @@
 """Schemas of HTTPRoute, GRPCRoute, TLSRoute, TCPRoute and UDPRoute."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.common_types import Match, StringMatch
@@ -246,8 +244,8 @@ _RETRY: Final = Message(
 
 
 class _Timeouts(NamedTuple):
-    request_ms: int = 0
-    backend_request_ms: int = 0
+    request_ms: Annotated[int, DURATION_OR_NONE, "whole request, including retries"] = 0
+    backend_request_ms: Annotated[int, DURATION_OR_NONE, "per attempt"] = 0
 
 
 _NO_TIMEOUTS: Final = _Timeouts()
@@ -259,14 +257,7 @@ def _check_timeouts(found: _Timeouts, _present: PresentFields) -> None:
 
 
 _TIMEOUTS: Final = Message(
-    "HTTPRouteTimeouts",
-    "`0s` means no limit.",
-    _Timeouts,
-    (
-        Field("request", DURATION_OR_NONE, "whole request, including retries"),
-        Field("backendRequest", DURATION_OR_NONE, "per attempt"),
-    ),
-    check=_check_timeouts,
+    "HTTPRouteTimeouts", "`0s` means no limit.", _Timeouts, check=_check_timeouts
 )
 
 

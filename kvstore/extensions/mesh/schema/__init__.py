@@ -1,5 +1,5 @@
-"""Resource schemas: the fields, their valid values and their descriptions.
+"""The building blocks with which the resources declare their fields.
 
-There is one table per resource kind. Parsing, storage and docs/reference/mesh-resources.md are
-derived from it. `fields` interprets the tables, and `leaves` parses scalar values.
+Parsing, storage and docs/reference/mesh-resources.md are derived from these declarations. `fields`
+describes how to write one, and `scalars` has the common value types.
 """

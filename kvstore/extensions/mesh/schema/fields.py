@@ -1,4 +1,19 @@
-"""Table-driven parser for resource fields.
+"""Declares and parses the fields of resources.
+
+A field is declared once, on the model attribute that holds it, with its parser and its description
+in the reference:
+
+    connect_timeout_ms: Annotated[int, DURATION, "default 10s"] = 10_000
+
+The name in manifests is the attribute's in camel case, without `_ms`. The field is required if the
+attribute has no default. For another name, an option, or several fields that set one attribute,
+use `Field`:
+
+    origin: Annotated[str, Field("from", _REGION, "caller's region")]
+
+A `Message` turns such a class into a field type. It adds the rules that span several fields, and
+the fields that the model does not hold, such as unsupported ones. These annotations are evaluated,
+so a module that has them does not import `annotations` from `__future__`.
 
 Each field type parses one source node and returns the model value and the stored form, which is
 JSON with Istio's field names. Parsing continues after an error so that all errors are reported
@@ -8,10 +23,11 @@ together. A resource with an error has no value.
 from __future__ import annotations
 
 import difflib
+import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, ForwardRef, NamedTuple, Protocol, TypeAlias
 
 from kvstore.base.strict_yaml import DocumentError, SourceNode
 from kvstore.extensions.mesh.limits import DOCUMENT_VALUES_MAX, PROBLEMS_MAX
@@ -20,6 +36,7 @@ from kvstore.extensions.mesh.names import Scope
 ReadValue: TypeAlias = tuple[Any, Any]
 """The model value and the stored form."""
 
+_WORD_START: Final = re.compile(r"(?<!^)(?=[A-Z])")
 _SUGGESTION_CHARS_MAX: Final = 64
 """Maximum length of a name for which a correction is suggested."""
 
@@ -208,7 +225,8 @@ class Field:
     description: str
     """The description shown in the reference."""
     attribute: str = ""
-    """The model attribute. Defaults to the name in snake case plus the unit suffix."""
+    """The argument of `Message.build` that receives the value. Defaults to the annotated attribute,
+    or else to the name in snake case plus the unit suffix."""
     required: bool = False
     unsupported: str = ""
     """If set, the field is rejected with this reason and alternative."""
@@ -216,13 +234,35 @@ class Field:
     """If set, the field is deprecated in favor of this one. Both are accepted."""
     ignored: str = ""
     """If set, the field is ignored for this reason and is not stored."""
+    before: str = ""
+    """If set, the reference and error messages list the field before this one."""
     into: str = field(init=False, default="")
     """`attribute` with the default applied."""
 
     def __post_init__(self) -> None:
         suffix = self.type.suffix if isinstance(self.type, Scalar) else ""
-        name = re.sub(r"(?<!^)(?=[A-Z])", "_", self.name).lower() + suffix
-        object.__setattr__(self, "into", self.attribute or name)
+        into = self.attribute or _WORD_START.sub("_", self.name).lower() + suffix
+        object.__setattr__(self, "into", into)
+
+
+def fields_of(model: Any, without: str = "") -> tuple[Field, ...]:
+    """Returns the fields that the attributes of a dataclass or a named tuple declare, except for
+    the one named `without`."""
+    found = []
+    for name, parameter in inspect.signature(model).parameters.items():
+        hint = parameter.annotation
+        if isinstance(hint, str | ForwardRef):
+            raise TypeError(f"the annotation of {model.__name__}.{name} must not be a string")
+        declared = getattr(hint, "__metadata__", ())
+        if declared and not isinstance(declared[0], Field):
+            declared = [Field(camel(name.removesuffix("_ms")), *declared)]
+        is_required = parameter.default is parameter.empty
+        found += [
+            replace(each, attribute=each.attribute or name, required=each.required or is_required)
+            for each in declared
+            if each.name != without
+        ]
+    return tuple(found)
 
 
 class PresentFields:
@@ -259,7 +299,8 @@ class Message:
     build: Callable[..., Any]
     """Builds the model value. Receives the set fields as keyword arguments, by model attribute
     name."""
-    fields: tuple[Field, ...]
+    fields: tuple[Field, ...] = ()
+    """Defaults to `fields_of(build)`."""
     one_of: tuple[tuple[str, ...], ...] = ()
     """Groups in which exactly one field must be set."""
     some_of: tuple[tuple[str, ...], ...] = ()
@@ -273,7 +314,12 @@ class Message:
     fields_by_name: dict[str, Field] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "fields_by_name", {each.name: each for each in self.fields})
+        fields = list(self.fields or fields_of(self.build))
+        for moved in [each for each in fields if each.before]:
+            fields.remove(moved)
+            fields.insert([each.name for each in fields].index(moved.before), moved)
+        object.__setattr__(self, "fields", tuple(fields))
+        object.__setattr__(self, "fields_by_name", {each.name: each for each in fields})
 
     def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses and validates the message."""

@@ -295,6 +295,9 @@ def export_to(*, allow_none: bool = False) -> Scalar:
     return Scalar("list of namespaces", parse, lambda node: list(node.strings()))
 
 
+EXPORT_TO: Final = export_to()
+
+
 # ---- string matchers ----------------------------------------------------------------------------
 
 
