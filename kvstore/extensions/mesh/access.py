@@ -13,7 +13,6 @@ from kvstore.base.strict_yaml import SourceNode, parse_json
 from kvstore.extensions.mesh.common_types import Labels, Match, StringMatch
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
-from kvstore.extensions.mesh.limits import RULES_MAX, SERVICE_ACCOUNTS_MAX
 from kvstore.extensions.mesh.names import DOMAIN, Scope, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -40,6 +39,10 @@ from kvstore.extensions.mesh.schema.scalars import (
 from kvstore.extensions.mesh.schema.targets import EXCLUSIVE, TARGETS
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 from kvstore.model.names import ServiceName, check_label
+
+RULES_MAX: Final = 512
+"""Maximum number of rules in an AuthorizationPolicy."""
+SERVICE_ACCOUNTS_MAX: Final = 16
 
 # ---- identities ---------------------------------------------------------------------------------
 # Resolves `cluster.local` in principals to the mesh's trust domain.

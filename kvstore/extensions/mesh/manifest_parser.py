@@ -31,12 +31,7 @@ from kvstore.extensions.mesh.endpoint_slices import (
 from kvstore.extensions.mesh.gateway import GATEWAY, GatewayAnnotations
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Namespace, Route
-from kvstore.extensions.mesh.limits import (
-    DOCUMENT_BYTES_MAX,
-    DOCUMENTS_MAX,
-    FILE_BYTES_MAX,
-    PROBLEMS_MAX,
-)
+from kvstore.extensions.mesh.limits import DOCUMENTS_MAX, PROBLEMS_MAX
 from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument, Document, Kind, Remark
 from kvstore.extensions.mesh.names import (
     DEFAULT_SCOPE,
@@ -72,6 +67,11 @@ from kvstore.extensions.mesh.settings import (
 )
 from kvstore.extensions.mesh.traffic import DESTINATION_RULE
 from kvstore.model.names import ServiceName, ValidationError, check_label
+
+FILE_BYTES_MAX: Final = 4 * 1024**2
+"""Maximum size of a manifest."""
+DOCUMENT_BYTES_MAX: Final = 512 * 1024
+"""Maximum size of a stored resource."""
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.VIRTUAL_SERVICE: VIRTUAL_SERVICE,

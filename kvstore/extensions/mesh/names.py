@@ -13,7 +13,7 @@ import re
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.limits import DOCUMENT_NAME_CHARS_MAX, HOST_CACHE_SIZE, HOST_CHARS_MAX
+from kvstore.extensions.mesh.limits import HOST_CHARS_MAX
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     MESH_PREFIX,
@@ -40,6 +40,10 @@ __all__ = (
     "normalized_host",
     "parse_host",
 )
+
+DOCUMENT_NAME_CHARS_MAX: Final = 253
+HOST_CACHE_SIZE: Final = 65_536
+"""Number of parsed host names to cache, at about 300 bytes each."""
 
 DOMAIN: Final = "cluster.local"
 """The default domain of service names. Resources may use it even if the mesh has another domain."""

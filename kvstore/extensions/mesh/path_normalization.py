@@ -20,7 +20,10 @@ from typing import Final
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, AuthorizationRule, Operation
 from kvstore.extensions.mesh.common_types import Match, StringMatch
-from kvstore.extensions.mesh.limits import PATH_PREFIXES_CHARS_MAX
+
+PATH_PREFIXES_CHARS_MAX: Final = 2_000
+"""Limit on the path prefixes in the regular expression for ambiguous paths, so that Envoy accepts
+it. Beyond that, all unnormalized paths are ambiguous."""
 
 _ESCAPED_SLASH: Final = "%2f|%5c"
 _EVASIVE: Final = (

@@ -18,11 +18,10 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.limits import (
-    REGEX_CACHE_SIZE,
-    REPORT_HOST_CHARS_MAX,
-    REPORT_PATH_CHARS_MAX,
-)
+from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
+
+REGEX_CACHE_SIZE: Final = 4_096
+"""Number of regular expression results to cache."""
 
 Rules: TypeAlias = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""

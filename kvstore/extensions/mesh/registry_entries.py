@@ -19,7 +19,6 @@ from kvstore.extensions.mesh.common_types import (
     ServicePort,
     protocol_of,
 )
-from kvstore.extensions.mesh.limits import ENDPOINTS_MAX, ENTRY_HOSTS_MAX
 from kvstore.extensions.mesh.names import Host, Scope, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -44,6 +43,10 @@ from kvstore.extensions.mesh.schema.scalars import (
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
 from kvstore.model.names import check_label
+
+ENTRY_HOSTS_MAX: Final = 256
+ENDPOINTS_MAX: Final = 4_096
+"""Maximum numbers of hosts and endpoints in a ServiceEntry."""
 
 PROTOCOLS: Final[Mapping[str, Protocol]] = {
     **{each.value: each for each in Protocol},

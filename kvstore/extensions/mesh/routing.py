@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.common_types import (
     StringMatch,
 )
 from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations
-from kvstore.extensions.mesh.limits import BODY_BYTES_MAX, BODY_BYTES_WARN
+from kvstore.extensions.mesh.limits import BODY_BYTES_MAX
 from kvstore.extensions.mesh.names import MESH, DocumentName, Host, covers, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -58,6 +58,8 @@ from kvstore.extensions.mesh.schema.scalars import (
     suggestion,
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
+
+BODY_BYTES_WARN: Final = 100 * 1024
 
 # ---- destinations -------------------------------------------------------------------------------
 

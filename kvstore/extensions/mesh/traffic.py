@@ -8,7 +8,6 @@ from typing import Annotated, Any, Final, NamedTuple
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, Labels
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
-from kvstore.extensions.mesh.limits import TABLE_SIZE_END
 from kvstore.extensions.mesh.names import Host, Scope
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -39,6 +38,9 @@ from kvstore.extensions.mesh.schema.scalars import (
     number,
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
+
+TABLE_SIZE_END: Final = 5_000_011
+"""Envoy's largest Maglev table."""
 
 # ---- consistent hash ----------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.backends import Backend, Port
 from kvstore.extensions.mesh.envoy.endpoints import IN_MESH
 from kvstore.extensions.mesh.envoy.filters import DNS_CACHE
-from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS, DNS_REFRESH_MS
+from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS
 from kvstore.extensions.mesh.envoy.messages import ADS, duration, packed, socket_address, struct
 from kvstore.extensions.mesh.envoy.names import PASSTHROUGH, ClusterName, stat_name
 from kvstore.extensions.mesh.envoy.node_metadata import Address, Inbound, XdsClient
@@ -46,6 +46,9 @@ from kvstore.extensions.mesh.traffic import (
     LoadBalancer,
     TrafficPolicy,
 )
+
+DNS_REFRESH_MS: Final = 60_000
+"""Maximum DNS refresh interval. Shorter record TTLs are respected."""
 
 _CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 _MUTUAL_TLS_MATCH: Final = struct(IN_MESH)

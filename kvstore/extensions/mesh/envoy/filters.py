@@ -39,7 +39,7 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.extensions.mesh.envoy.limits import DRAIN_TIMEOUT_MS, HEADERS_KIB_MAX, ON_DEMAND_MS
+from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX
 from kvstore.extensions.mesh.envoy.messages import (
     ADS,
     Message,
@@ -52,6 +52,12 @@ from kvstore.extensions.mesh.envoy.messages import (
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.extensions.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
 from kvstore.extensions.mesh.path_normalization import PathNormalization
+
+DRAIN_TIMEOUT_MS: Final = 300_000
+"""How long the client of a draining HTTP connection has to close it. After that, Envoy discards the
+buffered end of a response as soon as the client stops reading for a second."""
+ON_DEMAND_MS: Final = 5_000
+"""How long the first request to a service waits for its cluster."""
 
 DNS_CACHE: Final = DnsCacheConfig(name="passthrough", dns_lookup_family=Cluster.V4_PREFERRED)
 """The DNS cache for hosts outside the mesh."""

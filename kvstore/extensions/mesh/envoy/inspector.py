@@ -25,18 +25,20 @@ from kvstore.extensions.mesh.envoy.detection import (
     token_obstacle,
 )
 from kvstore.extensions.mesh.envoy.handshake_authorization import denies_all
-from kvstore.extensions.mesh.envoy.limits import (
-    DETECTION_MS,
-    GREETING_MS,
-    HANDSHAKE_MS,
-    PLAINTEXT_DETECTION_MS,
-)
+from kvstore.extensions.mesh.envoy.limits import PLAINTEXT_DETECTION_MS
 from kvstore.extensions.mesh.envoy.messages import duration, packed
 from kvstore.extensions.mesh.envoy.node_metadata import Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL
 from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.routing import Target
+
+DETECTION_MS: Final = 3_600_000
+"""Protocol detection waits this long for a client's first bytes: Envoy's HTTP idle timeout."""
+GREETING_MS: Final = 250
+"""The same on the port of a protocol in which the server speaks first."""
+HANDSHAKE_MS: Final = 15_000
+"""The same on a listener that accepts mutual TLS: Envoy's default for the TLS inspector."""
 
 HTTP_ALPN: Final = ("http/1.0", "http/1.1", "h2c")
 """The application protocols that the HTTP inspector reports."""

@@ -60,14 +60,7 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
-from kvstore.extensions.mesh.envoy.limits import (
-    CALLS_MAX,
-    GATEWAY_ADDRESSES_MAX,
-    HEADERS_KIB_MAX,
-    INBOUND_MAX,
-    LABELS_MAX,
-    TRUSTED_HOPS_MAX,
-)
+from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 from kvstore.extensions.mesh.envoy.names import CALL, port_number
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.policies import Caller
@@ -92,6 +85,15 @@ __all__ = (
     "with_announced_upstreams",
     "settings_of",
 )
+
+CALLS_MAX: Final = 1_024
+"""Maximum number of upstream hosts per sidecar."""
+INBOUND_MAX: Final = 32
+"""Maximum number of inbound ports per application."""
+LABELS_MAX: Final = 1_024
+"""Maximum number of labels (tags and metadata) per proxy."""
+GATEWAY_ADDRESSES_MAX: Final = 32
+"""Maximum number of `--listen` addresses per gateway."""
 
 
 class Address(NamedTuple):

@@ -42,7 +42,6 @@ from kvstore.extensions.mesh.common_types import (
     is_visible,
 )
 from kvstore.extensions.mesh.envoy.backends import Port, port_of
-from kvstore.extensions.mesh.envoy.limits import RETRY_BUFFER_BYTES
 from kvstore.extensions.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.extensions.mesh.envoy.messages import Message, boolean, duration, number, packed
 from kvstore.extensions.mesh.envoy.names import (
@@ -72,6 +71,9 @@ from kvstore.extensions.mesh.routing import (
 )
 from kvstore.extensions.mesh.traffic import ConsistentHash
 from kvstore.model.names import ServiceName
+
+RETRY_BUFFER_BYTES: Final = 16_384
+"""Request size up to which an inbound sidecar buffers a request so that it can retry it."""
 
 
 def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:

@@ -25,13 +25,20 @@ from google.protobuf.empty_pb2 import Empty
 
 from kvstore.extensions.mesh.access import JwtRule
 from kvstore.extensions.mesh.common_types import StringMatch
-from kvstore.extensions.mesh.envoy.limits import AGENT_KEYS_MS, AGENT_MS, AGENT_RETRY_MS
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration
 from kvstore.extensions.mesh.envoy.names import port_number
 from kvstore.extensions.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.extensions.mesh.issuers import ISSUERS, KeyRequest
 from kvstore.model.names import ValidationError
+
+AGENT_KEYS_MS: Final = 60_000
+"""How long Envoy caches an issuer's keys from its agent."""
+AGENT_RETRY_MS: Final = 5_000
+"""Retry interval while the keys are unavailable. Each request with such a token also triggers a
+fetch."""
+AGENT_MS: Final = 1_000
+"""Added to the issuer's timeout to get Envoy's timeout for the agent."""
 
 KEYS: Final = "keys"
 _PORTS: Final = {"http": 80, "https": 443}

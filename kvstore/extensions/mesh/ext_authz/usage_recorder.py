@@ -9,9 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import EtcdError, detach
-from kvstore.extensions.mesh.quotas.limits import USAGE_DAYS
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
-from kvstore.extensions.mesh.quotas.records import DAY_MS
+from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import HOUR_MS, add, day_of
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
 from kvstore.store.node.node import CommandKind

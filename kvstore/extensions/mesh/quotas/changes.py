@@ -7,8 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from kvstore.extensions.mesh.quotas.index import PlanIndex
-from kvstore.extensions.mesh.quotas.limits import KEYS_MAX
-from kvstore.extensions.mesh.quotas.records import ApiKey, Client, Plan
+from kvstore.extensions.mesh.quotas.records import KEYS_MAX, ApiKey, Client, Plan
 from kvstore.model.names import ValidationError
 
 

@@ -19,9 +19,15 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.extensions.mesh.quotas.limits import PERSISTED_WINDOW_MIN_MS, STEPS
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNITS, Limit
 from kvstore.model.times import milliseconds, rfc3339
+
+STEPS: Final = 100
+"""Number of increments in which a quota is persisted. Other members may hold one increment
+unused."""
+PERSISTED_WINDOW_MIN_MS: Final = 60_000
+"""Shortest persisted window, in milliseconds. Shorter windows expire before a new leader takes
+over."""
 
 Starts = tuple[tuple[int, int], ...]
 """The windows that a grant counts toward, each as (length, start) in milliseconds."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.extensions.mesh.quotas.limits import CLIENT_CHARS_MAX, KEY_CHARS_MAX, KEY_CHARS_MIN
 from kvstore.model.names import GATEWAY_PREFIX, USAGE_PREFIX, ValidationError, check_label
 
 __all__ = (
@@ -28,6 +27,12 @@ __all__ = (
     "read_plan_name",
     "usage_key",
 )
+
+CLIENT_CHARS_MAX: Final = 64
+KEY_CHARS_MIN: Final = 16
+"""Minimum length of an imported key. The store holds its SHA-256 digest, from which a shorter key
+could be brute-forced."""
+KEY_CHARS_MAX: Final = 1_000
 
 PLANS_PREFIX: Final = GATEWAY_PREFIX + b"plans/"
 CLIENTS_PREFIX: Final = GATEWAY_PREFIX + b"clients/"

@@ -14,9 +14,16 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.extensions.mesh.quotas.limits import CALLS_MAX, PLAN_SERVICES_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
 from kvstore.model.times import rfc3339
+
+KEYS_MAX: Final = 8
+"""Maximum number of valid keys per client."""
+CALLS_MAX: Final = 10**12
+"""Maximum number of requests in a limit of any window."""
+PLAN_SERVICES_MAX: Final = 1_000
+USAGE_DAYS: Final = 90
+"""Retention period of usage data."""
 
 SECOND_MS: Final = 1_000
 MINUTE_MS: Final = 60_000

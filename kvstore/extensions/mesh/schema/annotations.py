@@ -11,10 +11,13 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.go_values import BadValueError, parse_size
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
-from kvstore.extensions.mesh.limits import MAINTENANCE_MESSAGE_CHARS_MAX, NUMBER_MAX
+from kvstore.extensions.mesh.limits import NUMBER_MAX
 from kvstore.extensions.mesh.model import Kind
 from kvstore.extensions.mesh.schema.fields import Reader
 from kvstore.extensions.mesh.schema.scalars import one_line
+
+MAINTENANCE_MESSAGE_CHARS_MAX: Final = 1_000
+"""Maximum length of a maintenance message."""
 
 PREFIX: Final = "kvstore/"
 _RATE: Final = re.compile(r"([0-9]{1,10})\s*(?:/|per)\s*(second|minute|hour)")

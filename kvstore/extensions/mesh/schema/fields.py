@@ -30,8 +30,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, ForwardRef, NamedTuple, Protocol, TypeAlias
 
 from kvstore.base.strict_yaml import DocumentError, SourceNode
-from kvstore.extensions.mesh.limits import DOCUMENT_VALUES_MAX, PROBLEMS_MAX
+from kvstore.extensions.mesh.limits import PROBLEMS_MAX
 from kvstore.extensions.mesh.names import Scope
+
+DOCUMENT_VALUES_MAX: Final = 50_000
+"""Maximum number of values in a resource, after expanding YAML aliases."""
 
 ReadValue: TypeAlias = tuple[Any, Any]
 """The model value and the stored form."""

@@ -11,7 +11,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.extensions.mesh.limits import REGEX_CHARS_MAX, REGEX_STEPS_MAX
+REGEX_CHARS_MAX: Final = 1_024
+REGEX_STEPS_MAX: Final = 32_768
+"""Istio's limit for `re2.max_program_size.error_level`. Envoy's default is 100, so the bootstrap
+must raise it."""
+
 
 _DOWNSTREAM = "REMOTE_ADDRESS REMOTE_ADDRESS_WITHOUT_PORT REMOTE_PORT LOCAL_ADDRESS \
 LOCAL_ADDRESS_WITHOUT_PORT LOCAL_PORT LOCAL_URI_SAN DIRECT_REMOTE_ADDRESS \

@@ -20,7 +20,6 @@ from kvstore.extensions.mesh.quotas.changes import (
     plan_changes,
 )
 from kvstore.extensions.mesh.quotas.index import PlanIndex
-from kvstore.extensions.mesh.quotas.limits import KEYS_MAX, OVERLAP_MAX_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.names import (
     CLIENTS_PREFIX,
     PLANS_PREFIX,
@@ -35,7 +34,9 @@ from kvstore.extensions.mesh.quotas.names import (
 )
 from kvstore.extensions.mesh.quotas.records import (
     DAY_MS,
+    KEYS_MAX,
     UNITS,
+    USAGE_DAYS,
     ApiKey,
     Client,
     Plan,
@@ -57,6 +58,9 @@ from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret
 from kvstore.store.node.node import Node
+
+OVERLAP_MAX_MS: Final = 365 * 86_400_000
+"""Maximum time that an old key stays valid after rotation."""
 
 _PAGE: Final = 1_000
 """Page size for range reads."""

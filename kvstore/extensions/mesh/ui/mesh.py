@@ -9,8 +9,8 @@ from aiohttp import web
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.extensions.mesh.quotas.limits import CLIENT_CHARS_MAX, USAGE_DAYS
-from kvstore.extensions.mesh.quotas.records import client_json, plan_json, usage_json
+from kvstore.extensions.mesh.quotas.names import CLIENT_CHARS_MAX
+from kvstore.extensions.mesh.quotas.records import USAGE_DAYS, client_json, plan_json, usage_json
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.status.summary import with_status
 from kvstore.extensions.mesh.traffic_stats import (

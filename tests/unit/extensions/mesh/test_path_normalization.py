@@ -12,10 +12,10 @@ from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.explain.request import Request, normalized_path
 from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, decide
-from kvstore.extensions.mesh.limits import PATH_PREFIXES_CHARS_MAX
 from kvstore.extensions.mesh.model import of_kind
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.path_normalization import (
+    PATH_PREFIXES_CHARS_MAX,
     UNNORMALIZED,
     PathNormalization,
     ambiguous_paths,

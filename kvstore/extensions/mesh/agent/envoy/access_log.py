@@ -13,9 +13,11 @@ from typing import Final
 
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
-from kvstore.extensions.mesh.agent.envoy.limits import LOG_FILE_POLL_S
 
 _LOG = logging.getLogger(__name__)
+
+LOG_FILE_POLL_S: Final = 1.0
+"""Polling interval for access log rotation."""
 STDOUT: Final = "-"
 _OWNER_AND_GROUP: Final = 0o640
 """Access logs reveal traffic details, so they are not world-readable."""

@@ -10,6 +10,12 @@ from kvstore.agent.config import EnvoyConfig, ServiceConfig
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY
 from kvstore.extensions.mesh.issuers import ISSUERS
+from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
+
+WATCHDOG_S: Final = 10
+"""Time after which Envoy's watchdog considers a thread stuck."""
+RECONNECT_MAX_S: Final = 5.0
+"""Maximum backoff between Envoy's attempts to connect to a member."""
 
 KEYS_SOCKET: Final = "keys.sock"
 """Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
@@ -74,12 +80,12 @@ def bootstrap(
         # would pay for the filter on every request.
         static = [*map(_internal_only, static)]
     ads_source = {"ads": {}, "resource_api_version": "V3"}
-    backoff = {"base_interval": "0.2s", "max_interval": f"{limits.RECONNECT_MAX_S}s"}
+    backoff = {"base_interval": "0.2s", "max_interval": f"{RECONNECT_MAX_S}s"}
     service = {"cluster_name": DISCOVERY, "retry_policy": {"retry_back_off": backoff}}
     # By default, every thread wakes ten times per second just to touch the watchdog.
     watchdog = {
-        "miss_timeout": f"{limits.WATCHDOG_S}s",
-        "megamiss_timeout": f"{limits.WATCHDOG_S}s",
+        "miss_timeout": f"{WATCHDOG_S}s",
+        "megamiss_timeout": f"{WATCHDOG_S}s",
     }
     regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
     return {
@@ -95,7 +101,7 @@ def bootstrap(
             "cds_config": ads_source,
             "lds_config": ads_source,
         },
-        "stats_flush_interval": f"{limits.STATS_INTERVAL_S / 2}s",
+        "stats_flush_interval": f"{STATS_INTERVAL_S / 2}s",
         "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
         "overload_manager": _overload(resources),
         "static_resources": {"clusters": static},

@@ -15,6 +15,12 @@ from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)
 
+UNRESPONSIVE_S: Final = 15.0
+"""Time after which an unresponsive Envoy is marked DOWN."""
+CHECK_INTERVAL_MIN_S: Final = 0.2
+TOKEN_S: Final = 5.0
+"""Time without a control plane connection after which Envoy gets a new token."""
+
 ReportState = Callable[[CheckStatus, str], None]
 """Receives Envoy's status and a description."""
 
@@ -48,7 +54,7 @@ class EnvoyCheck:
 
     async def run(self, report: ReportState) -> None:
         """Polls Envoy until shutdown and reports state changes. Raises Refused."""
-        delay_s = limits.CHECK_INTERVAL_MIN_S
+        delay_s = CHECK_INTERVAL_MIN_S
         while not self.is_stopping:
             self._proxy.envoy.exited.clear()
             try:
@@ -68,7 +74,7 @@ class EnvoyCheck:
                 level = logging.INFO if state is READY else logging.ERROR
                 _LOG.log(level, "%s: %s", self._name, state.text)
                 report(*state)
-                delay_s = limits.CHECK_INTERVAL_MIN_S
+                delay_s = CHECK_INTERVAL_MIN_S
             delay_s = await self._wait(delay_s)
 
     @property
@@ -79,7 +85,7 @@ class EnvoyCheck:
         """
         envoy, ends, at = self._last_response
         has_ended = self._proxy.envoy is envoy and envoy.exit_count != ends
-        return not has_ended and self._clock() - at < limits.UNRESPONSIVE_S
+        return not has_ended and self._clock() - at < UNRESPONSIVE_S
 
     async def _wait(self, delay_s: float) -> float:
         """Waits for the next check and returns the following delay."""
@@ -88,7 +94,7 @@ class EnvoyCheck:
                 await self._proxy.envoy.exited.wait()
         except TimeoutError:
             return min(2 * delay_s, limits.CHECK_INTERVAL_MAX_S)
-        return limits.CHECK_INTERVAL_MIN_S
+        return CHECK_INTERVAL_MIN_S
 
     async def _check(self) -> EnvoyState:
         if missing := await self._proxy.missing():
@@ -106,7 +112,7 @@ class EnvoyCheck:
         members = self._proxy.members
         if not members.has_login or await self._proxy.admin.is_connected():
             self._connected_at = now
-        elif now - self._connected_at > limits.TOKEN_S:
+        elif now - self._connected_at > TOKEN_S:
             self._connected_at = now
             try:
                 await members.renew_token()

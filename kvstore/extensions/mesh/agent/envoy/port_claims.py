@@ -30,9 +30,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.agent.envoy.limits import FIREWALL_RETRY_S, FIREWALL_TIMEOUT_S
-
 _LOG = logging.getLogger(__name__)
+
+FIREWALL_TIMEOUT_S: Final = 10.0
+"""How long a new sidecar waits for a transparent agent to block its ports before it warns."""
+FIREWALL_RETRY_S: Final = 0.2
+"""Delay before reconnecting to a transparent agent that closed the connection."""
 SIDECAR_ADDRESSES: Final = (
     ipaddress.IPv4Address("127.1.0.0"),
     ipaddress.IPv4Address("127.255.0.0") - 1,

@@ -20,12 +20,18 @@ from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
 from kvstore.agent.registration import PERMANENT_ERRORS
-from kvstore.extensions.mesh.agent.envoy import limits
-from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S, REPEATS_TRACKED
+from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.reauthorization import OpenStream, parse_stream_report
 
 _LOG = logging.getLogger(__name__)
+
+STOP_TIMEOUT_S: Final = 5.0
+"""Time between SIGTERM and SIGKILL when stopping Envoy."""
+LOG_FLUSH_S: Final = 1.0
+"""Access log flush interval."""
+REPEATS_TRACKED: Final = 256
+"""Number of distinct lines tracked for deduplication."""
 DRAIN_FLAGS: Final = ("--drain-strategy", "immediate")
 """After a listener update, an HTTP connection is closed after its next response. By default, Envoy
 spreads that over the drain time, and the old settings stay in use for as long. Streams and TCP
@@ -34,7 +40,7 @@ _FLAGS: Final = (
     # Otherwise, Envoys on the same host would treat each other as hot restart peers.
     "--disable-hot-restart",
     *DRAIN_FLAGS,
-    *("--file-flush-interval-msec", str(int(1_000 * limits.LOG_FLUSH_S))),
+    *("--file-flush-interval-msec", str(int(1_000 * LOG_FLUSH_S))),
 )
 
 
@@ -100,7 +106,7 @@ class Envoy:
         self.log.is_stopping = True
         if self._process.running:
             forwarding = asyncio.create_task(self.log.forward(self._process.log))
-            await self._process.stop(signal.SIGTERM, limits.STOP_TIMEOUT_S, self._kill)
+            await self._process.stop(signal.SIGTERM, STOP_TIMEOUT_S, self._kill)
             await forwarding
         _LOG.info("envoy stopped")
 

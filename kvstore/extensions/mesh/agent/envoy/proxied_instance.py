@@ -29,6 +29,7 @@ from kvstore.extensions.mesh.agent.envoy.process import Envoy, StreamFailure
 from kvstore.extensions.mesh.agent.identity import Identity, IdentityDeniedError
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.common_types import TLS_MODE
+from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 from kvstore.extensions.mesh.traffic_stats import (
     WATCHERS_PREFIX,
     Callee,
@@ -40,6 +41,12 @@ from kvstore.extensions.mesh.traffic_stats import (
 )
 
 _LOG = logging.getLogger(__name__)
+
+STARTUP_EXITS_MAX: Final = 3
+"""Number of exits before readiness after which startup fails."""
+IDENTITY_RETRY_S: Final = 30.0
+"""Retry interval for a certificate request that was rejected at startup."""
+IDLE_POLL_S: Final = 0.05
 
 UpdateRegistration: TypeAlias = Callable[[ServiceConfig], None]
 """Receives the updated registration of the service."""
@@ -124,7 +131,7 @@ class ProxiedInstance(ABC):
                 "%s has no certificate and is running without mutual TLS; retrying every %.0f s: "
                 "%s",
                 self.config.service,
-                limits.IDENTITY_RETRY_S,
+                IDENTITY_RETRY_S,
                 error,
             )
             return
@@ -157,7 +164,7 @@ class ProxiedInstance(ABC):
                 missing = frozenset((str(error),))
             if not missing:
                 return
-            if envoy.exit_count >= limits.STARTUP_EXITS_MAX:
+            if envoy.exit_count >= STARTUP_EXITS_MAX:
                 raise failed("envoy keeps exiting at startup; see its output above")
             if self.members.may_renew_after(envoy.log.stream_failure.text):
                 # With JWTs, any change to users since the login has outdated the token.
@@ -191,7 +198,7 @@ class ProxiedInstance(ABC):
 
     async def _retry_identity(self, registered: ServiceConfig, change: UpdateRegistration) -> None:
         while True:
-            await asyncio.sleep(limits.IDENTITY_RETRY_S)
+            await asyncio.sleep(IDENTITY_RETRY_S)
             try:
                 await self._identity.obtain()
                 afterwards = await self._use_certificate(self._identity_directory)
@@ -224,7 +231,7 @@ class ProxiedInstance(ABC):
                     total, since = requests.total, clock()
                 elif clock() - since >= quiet_s:
                     return
-                await asyncio.sleep(limits.IDLE_POLL_S)
+                await asyncio.sleep(IDLE_POLL_S)
         except AdminError as error:
             _LOG.debug("%s", error)
 
@@ -265,7 +272,7 @@ def failed(message: str) -> StartError:
 
 async def run_reporter(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
     """Reports traffic until the cluster denies permission."""
-    backoff_s = limits.STATS_INTERVAL_S
+    backoff_s = STATS_INTERVAL_S
     while True:
         try:
             async with AsyncTreeCache(client, WATCHERS_PREFIX) as viewers:
@@ -293,7 +300,7 @@ async def _report(
         await viewers.wait_for(len)
         before, started_at = await _read_stats(admin), clock()
         while True:
-            await asyncio.sleep(limits.STATS_INTERVAL_S)
+            await asyncio.sleep(STATS_INTERVAL_S)
             # The newest viewer is likely to stay longest.
             viewer = max(viewers.items(), key=lambda each: each.create_revision, default=None)
             if viewer is None:

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.exits import StartError
@@ -40,6 +40,16 @@ from kvstore.extensions.mesh.agent.envoy.terminator import ConnectionTerminator
 __all__ = ("UpdateRegistration", "Proxy")
 
 _LOG = logging.getLogger(__name__)
+
+REPLACED_DRAIN_S: Final = 600.0
+"""Maximum drain time for a replaced Envoy."""
+DENIED_S: Final = 5.0
+"""Drain time for an Envoy that was replaced in order to close denied connections."""
+DRAIN_S: Final = 86_400
+"""Drain time for a sidecar's connections after a listener update."""
+DRAIN_GATEWAY_S: Final = 600
+"""Drain time for a gateway. It is shorter because the update may now require client
+certificates."""
 
 
 class _Replaced(NamedTuple):
@@ -77,7 +87,7 @@ class Proxy(ProxiedInstance):
             self.directory / "envoy.json",
             threads=resources.threads,
             stop_with_agent=stop_with_agent,
-            drain_s=limits.DRAIN_GATEWAY_S if config.edge else limits.DRAIN_S,
+            drain_s=DRAIN_GATEWAY_S if config.edge else DRAIN_S,
             report=self._terminator.add,
             inherited=lambda: (*cleanup, *self.reserved.claims.descriptors()),
         )
@@ -129,7 +139,7 @@ class Proxy(ProxiedInstance):
     async def _use_certificate(self, identity: str) -> Awaitable[None]:
         async with self._replace_lock:
             before = await self._replace(identity)
-        return self._retire(before, limits.REPLACED_DRAIN_S)
+        return self._retire(before, REPLACED_DRAIN_S)
 
     async def _restart(self) -> None:
         """Replaces Envoy in order to close all of its connections."""
@@ -139,7 +149,7 @@ class Proxy(ProxiedInstance):
         except (StartError, OSError) as error:
             _LOG.warning("cannot start a replacement envoy: %s; will retry", error)
             return
-        await self._retire(before, limits.DENIED_S)
+        await self._retire(before, DENIED_S)
 
     async def _replace(self, identity: str) -> _Replaced:
         """Replaces the running Envoy with a new one and returns the old one. Raises StartError."""

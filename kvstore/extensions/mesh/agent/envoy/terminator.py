@@ -20,11 +20,17 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.reauthorization import OpenStream
 
 _LOG = logging.getLogger(__name__)
+
+REPORTS_MAX: Final = 20_000
+"""Maximum number of long-lived connections and streams checked per batch."""
+NAMED_MAX: Final = 5
+"""Maximum number of callers named in a log line about closed connections."""
+REPORTS_S: Final = 0.5
+"""Time for collecting a batch of connection reports."""
 
 
 class ConnectionTerminator:
@@ -42,7 +48,7 @@ class ConnectionTerminator:
 
     def add(self, report: OpenStream, pid: int) -> None:
         """Queues a report."""
-        if len(self._reported) < limits.REPORTS_MAX:  # dropped reports will be repeated
+        if len(self._reported) < REPORTS_MAX:  # dropped reports will be repeated
             self._reported[report] = pid
         self._has_reports.set()
 
@@ -50,7 +56,7 @@ class ConnectionTerminator:
         """Processes reports until canceled."""
         while True:
             await self._has_reports.wait()
-            await asyncio.sleep(limits.REPORTS_S)  # collect a batch
+            await asyncio.sleep(REPORTS_S)  # collect a batch
             reported, self._reported = self._reported, {}
             self._has_reports.clear()
             try:
@@ -82,8 +88,8 @@ class ConnectionTerminator:
             "closed connections to %s that authorization policies now deny: %d, from %s%s",
             self._service,
             len(ends),
-            ", ".join(callers[: limits.NAMED_MAX]),
-            " and others" if len(callers) > limits.NAMED_MAX else "",
+            ", ".join(callers[:NAMED_MAX]),
+            " and others" if len(callers) > NAMED_MAX else "",
         )
 
 

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.check import ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
@@ -39,6 +38,11 @@ if TYPE_CHECKING:
 
 
 _LOG = logging.getLogger(__name__)
+
+LAST_RESPONSES_S: Final = 1.0
+"""Time allowed for Envoy to deliver the last responses after the application exits."""
+IDLE_S: Final = 0.1
+"""Time without requests after which draining is complete."""
 
 
 class Sidecar:
@@ -211,12 +215,12 @@ class Sidecar:
 
     async def wait_idle(self, timeout_s: float) -> None:
         """Waits until there are no new or in-flight requests, or until `timeout_s` elapses."""
-        await self._proxy.wait_idle(self.admin.requests, limits.IDLE_S, timeout_s)
+        await self._proxy.wait_idle(self.admin.requests, IDLE_S, timeout_s)
 
     async def close(self) -> None:
         """Stops Envoy after it has delivered the last responses, and releases all resources."""
         if self._proxy.envoy.is_running:
-            await self.wait_idle(limits.LAST_RESPONSES_S)
+            await self.wait_idle(LAST_RESPONSES_S)
         await self._proxy.close()
         if self.interception:
             await self.interception.close()

@@ -21,13 +21,7 @@ from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
-from kvstore.extensions.mesh.agent.transparent.limits import (
-    LOOKUP_TIMEOUT_S,
-    NAMES_MAX,
-    PORTS_MAX,
-    REFRESH_S,
-    VIRTUAL,
-)
+from kvstore.extensions.mesh.agent.transparent.limits import VIRTUAL
 from kvstore.extensions.mesh.common_types import (
     ServicePort,
     application_ports,
@@ -48,6 +42,16 @@ from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceE
 from kvstore.model.names import ValidationError
 
 _LOG = logging.getLogger(__name__)
+
+REFRESH_S: Final = 5.0
+"""Refresh interval for cached names."""
+LOOKUP_TIMEOUT_S: Final = 1.0
+"""Timeout for looking up a name in the cluster, and the retry delay after a failure."""
+NAMES_MAX: Final = 4_096
+"""Size of the name cache."""
+PORTS_MAX: Final = 1_024
+"""Maximum total number of upstream ports, matching the members' limit (`CALLS_MAX` in
+`kvstore.extensions.mesh.envoy`)."""
 _ALL: Final = Selection(health=Health.ALL)
 _FULL: Final = (".svc", f".svc.{DOMAIN}")
 """Names with these suffixes are never forwarded to other name servers."""

@@ -46,6 +46,11 @@ from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult
 
 _LOG = logging.getLogger(__name__)
+
+LISTENER_TIMEOUT_S: Final = 3.0
+"""Time allowed for Envoy to start listening for a new upstream."""
+LISTENER_POLL_S: Final = 0.005
+"""Initial delay of the exponential backoff for polling that."""
 _PROBE_ADDRESSES: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses, used only for route lookups. No packets are sent."""
 
@@ -141,7 +146,7 @@ class Interception:
         self._proxy.rewrite()
         outbound = tuple(outbound)
         clock = asyncio.get_running_loop().time
-        polls, end = 0, clock() + limits.LISTENER_TIMEOUT_S
+        polls, end = 0, clock() + LISTENER_TIMEOUT_S
         hosts_by_address = {each.listen[0]: each.host for each in outbound}
         try:
             while clock() < end:
@@ -153,9 +158,7 @@ class Interception:
                         *(self._request_cluster(at, hosts_by_address[at]) for at in missing)
                     )
                 polls += 1
-                await asyncio.sleep(
-                    exponential_s(polls, limits.LISTENER_POLL_S, limits.LISTENER_TIMEOUT_S)
-                )
+                await asyncio.sleep(exponential_s(polls, LISTENER_POLL_S, LISTENER_TIMEOUT_S))
             problem = f"not listening on {', '.join(sorted(missing))}"
         except (AdminError, OSError) as error:
             problem = str(error)

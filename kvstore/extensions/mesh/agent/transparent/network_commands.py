@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.extensions.mesh.agent.transparent.limits import SETUP_S
 from kvstore.model.checks.probes import run_command
+
+SETUP_S: Final = 10.0
+"""Timeout for setting up the network."""
 
 _TOOLS: Final = {"ip": "iproute2", "nft": "nftables"}
 """Required tools and their Debian packages."""

@@ -26,11 +26,13 @@ from kvstore.extensions.mesh.agent.envoy.port_claims import (
     parse_claims,
     socket_names,
 )
-from kvstore.extensions.mesh.agent.transparent.limits import FIREWALL_POLL_S
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed
 from kvstore.extensions.mesh.agent.transparent.rules import host_rules
 
 _LOG = logging.getLogger(__name__)
+
+FIREWALL_POLL_S: Final = 1.0
+"""Polling interval for the host's addresses and claimed ports."""
 
 
 class PortFirewall:

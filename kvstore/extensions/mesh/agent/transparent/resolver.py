@@ -23,9 +23,13 @@ import dns.rrset
 
 from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.mesh.agent.transparent.hosts import UnknownServiceError
-from kvstore.extensions.mesh.agent.transparent.limits import ANSWER_TTL_S, DNS_TIMEOUT_S
 
 _LOG = logging.getLogger(__name__)
+
+DNS_TIMEOUT_S: Final = 4.0
+"""Total timeout for the host's name servers. Resolvers retry after 5 s."""
+ANSWER_TTL_S: Final = 30
+"""TTL of the DNS records for virtual addresses, which never change while the application runs."""
 _PORT: Final = 53
 _LENGTH_BYTES: Final = 2
 _UDP_BYTES_MAX: Final = 65_535

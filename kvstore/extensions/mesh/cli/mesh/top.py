@@ -15,6 +15,7 @@ from kvstore.cli.service_output.present import now_ms, print_notes, show, show_j
 from kvstore.cli.service_output.times import format_time
 from kvstore.cli.top_common import LiveCommand, is_live, text_options
 from kvstore.extensions.mesh.cli.mesh.group import mesh
+from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.traffic_stats import TrafficReports
@@ -70,7 +71,6 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
 def _run_interactive(reports: TrafficReports, refresh: Callable[[], None]) -> None:
     from kvstore.cli.service_output.columns import Style
     from kvstore.cli.service_output.terminal import Terminal
-    from kvstore.extensions.mesh.agent.envoy.limits import STATS_INTERVAL_S
     from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame
 
     order = SortState()
@@ -97,7 +97,6 @@ def _print_reports(
     interval_s: float,
     count: int | None,
 ) -> None:
-    from kvstore.extensions.mesh.agent.envoy.limits import STATS_INTERVAL_S
     from kvstore.extensions.mesh.cli.traffic import SortState, table
     from kvstore.extensions.mesh.traffic_stats import edge_json
 

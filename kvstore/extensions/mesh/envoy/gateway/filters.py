@@ -50,7 +50,6 @@ from xds.type.v3.typed_struct_pb2 import TypedStruct
 from kvstore.extensions.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.extensions.mesh.envoy.connection_reports import request_reports
 from kvstore.extensions.mesh.envoy.filters import manager
-from kvstore.extensions.mesh.envoy.limits import GATEWAY_HEADERS_MS, GATEWAY_IDLE_MS, HEADERS_KIB
 from kvstore.extensions.mesh.envoy.messages import (
     Message,
     boolean,
@@ -61,6 +60,13 @@ from kvstore.extensions.mesh.envoy.messages import (
 )
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.request_rules import composite_filter, set_action
+
+HEADERS_KIB: Final = 60
+"""Default request header size limit of a gateway."""
+GATEWAY_HEADERS_MS: Final = 60_000
+"""Timeout for receiving a request's headers."""
+GATEWAY_IDLE_MS: Final = 3_600_000
+"""Idle timeout of a request or response."""
 
 BODY_FILTER: Final = "body_limit"
 _BODY_LIMIT: Final = (

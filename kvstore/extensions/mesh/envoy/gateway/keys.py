@@ -39,20 +39,28 @@ from envoy.type.v3.http_status_pb2 import HttpStatus, StatusCode
 from google.protobuf.any_pb2 import Any
 
 from kvstore.extensions.mesh.envoy.filters import http_filter
-from kvstore.extensions.mesh.envoy.limits import (
-    AHEAD_BUSY_CALLS,
-    AHEAD_BUSY_MS,
-    AHEAD_KEYS_MAX,
-    AHEAD_MS,
-    AHEAD_REPORT_BATCH,
-    KEY_BACKOFF_MS,
-    KEY_CHECK_TIMEOUT_MS,
-    KEY_TRIES,
-    KEY_TRY_MS,
-)
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER
 from kvstore.extensions.mesh.envoy.node_metadata import GatewaySettings
+
+AHEAD_BUSY_CALLS: Final = 10
+AHEAD_BUSY_MS: Final = 100
+"""A key is busy if one worker thread gets this many requests with it in this interval."""
+AHEAD_MS: Final = 250
+"""Lifetime of a pre-authorization for a busy key."""
+AHEAD_REPORT_BATCH: Final = 4
+"""Number of pre-authorized requests after which they are reported without waiting for a
+response."""
+AHEAD_KEYS_MAX: Final = 5_000
+"""Number of keys, valid or not, that a worker thread tracks."""
+KEY_CHECK_TIMEOUT_MS: Final = 4_000
+"""Timeout of an API key check. It allows for a leader election."""
+KEY_TRY_MS: Final = 1_000
+"""Timeout of one attempt, after which another member is tried."""
+KEY_TRIES: Final = 6
+"""Includes attempts that fail immediately because a member is unreachable."""
+KEY_BACKOFF_MS: Final = 1
+"""Initial backoff before trying another member. It grows exponentially."""
 
 _MEMBERS: Final = "discovery"
 """The bootstrap cluster through which a gateway reaches the members."""

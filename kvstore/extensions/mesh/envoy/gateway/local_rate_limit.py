@@ -27,9 +27,12 @@ from envoy.type.v3.token_bucket_pb2 import TokenBucket
 from kvstore.extensions.mesh.envoy.filters import http_filter
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
-from kvstore.extensions.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
 from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.routing import VirtualService
+
+RATE_LIMIT_ADDRESSES_MAX: Final = 10_000
+"""Number of client addresses that a gateway tracks per rate limit. Beyond that, the least recently
+seen is evicted."""
 
 _FILTER: Final = "envoy.filters.http.local_ratelimit"
 _ALL, _EACH = "document", "document_by_address"

@@ -44,11 +44,6 @@ from kvstore.extensions.mesh.envoy.gateway.routes import (
     unknown_host,
 )
 from kvstore.extensions.mesh.envoy.gateway.security import secure_table
-from kvstore.extensions.mesh.envoy.limits import (
-    GATEWAY_HOST_CACHE_SIZE,
-    SERVICES_IN_A_STEP,
-    SORTED_IN_A_STEP,
-)
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration, embedded
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT, KEY_FILTER, ClusterName, by_grpc
@@ -61,6 +56,13 @@ from kvstore.extensions.mesh.names import Host, covers, host_of_service
 from kvstore.extensions.mesh.precedence import routes_for, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
 from kvstore.model.names import ServiceName
+
+GATEWAY_HOST_CACHE_SIZE: Final = 65_536
+"""Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
+SERVICES_IN_A_STEP: Final = 10
+"""Number of built-in virtual hosts to build before yielding. An uncached one takes 0.1 ms."""
+SORTED_IN_A_STEP: Final = 500
+"""Number of service names to sort before yielding."""
 
 _HTTPS: Final = 443
 

@@ -30,7 +30,6 @@ from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, 
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import struct
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
@@ -47,6 +46,9 @@ from kvstore.extensions.mesh.path_normalization import (
 )
 from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
+
+MAINTENANCE_S: Final = 60
+"""The `Retry-After` value for a service under maintenance."""
 
 AMBIGUOUS_PATH: Final = "ambiguous_path"
 """The name of the route that takes a host's requests before their paths are normalized."""

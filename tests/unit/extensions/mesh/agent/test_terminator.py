@@ -9,7 +9,6 @@ import sys
 
 import pytest
 
-from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy import terminator as terminator_module
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.envoy.terminator import (
@@ -102,7 +101,7 @@ async def test_reported_connections_are_reauthorized(monkeypatch: pytest.MonkeyP
         await asyncio.sleep(0.1)
 
     monkeypatch.setattr(terminator_module, "reset_connections", end)
-    monkeypatch.setattr(limits, "REPORTS_S", 0.0)
+    monkeypatch.setattr("kvstore.extensions.mesh.agent.envoy.terminator.REPORTS_S", 0.0)
     terminator = ConnectionTerminator("payment", Admin(), renew)  # type: ignore[arg-type]
     task = asyncio.create_task(terminator.run())
     await report(("order", 1, 7))
