@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.endpoint_slices import (
 )
 from kvstore.extensions.mesh.gateway import GATEWAY, GatewayAnnotations
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
-from kvstore.extensions.mesh.gateway_api.values import GROUP, Namespace, Route
+from kvstore.extensions.mesh.gateway_api.values import GROUP, KUBERNETES_NAMESPACE, Namespace, Route
 from kvstore.extensions.mesh.limits import DOCUMENTS_MAX, PROBLEMS_MAX
 from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument, Document, Kind, Remark
 from kvstore.extensions.mesh.names import (
@@ -56,7 +56,6 @@ from kvstore.extensions.mesh.schema.fields import (
     ParseLimitError,
     Reader,
 )
-from kvstore.extensions.mesh.schema.namespaces import KUBERNETES_NAMESPACE
 from kvstore.extensions.mesh.schema.targets import with_selector
 from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
 from kvstore.extensions.mesh.settings import (

@@ -20,6 +20,8 @@ from kvstore.extensions.mesh.gateway import (
 )
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, Target
+from kvstore.extensions.mesh.schema.fields import Field, ListOf, Message
+from kvstore.extensions.mesh.schema.scalars import TEXT
 from kvstore.extensions.mesh.traffic import ClientTls
 
 GROUP: Final = "gateway.networking.k8s.io"
@@ -126,6 +128,17 @@ class Namespace:
     """A Namespace resource."""
 
     labels: Labels = field(default_factory=dict)
+
+
+KUBERNETES_NAMESPACE: Final = Message(
+    "Namespace",
+    "The Kubernetes `Namespace` (`apiVersion: v1`). A Gateway's [namespace "
+    "selectors](gateway-api.md#namespace-selectors) match its `metadata.labels`. It does not "
+    "create the namespace in the registry (`kvstore service namespace create`), and deleting it "
+    "removes only the labels.",
+    lambda finalizers=(): Namespace(),
+    (Field("finalizers", ListOf(TEXT), "stored; Kubernetes adds it to every Namespace"),),
+)
 
 
 class Expression(NamedTuple):

@@ -8,14 +8,13 @@ from typing import NamedTuple
 
 from kvstore.extensions.mesh.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.endpoint_slices import targets_of
-from kvstore.extensions.mesh.lint.workload_index import WorkloadIndex
 from kvstore.extensions.mesh.model import Document
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import workload_entries_of
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints
-from kvstore.extensions.mesh.workloads import ServiceView, Workload, service_ports
+from kvstore.extensions.mesh.workloads import ServiceView, Workload, WorkloadIndex, service_ports
 from kvstore.model.names import ServiceName
 
 

@@ -7,10 +7,9 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.lint.workload_index import WorkloadIndex
 from kvstore.extensions.mesh.model import AnyDocument
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.workloads import Workload
+from kvstore.extensions.mesh.workloads import Workload, WorkloadIndex
 
 _LIST_ITEMS_MAX: Final = 8
 """Maximum number of names listed in a message. The rest are summarized as a count."""

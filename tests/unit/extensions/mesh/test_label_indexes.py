@@ -7,9 +7,8 @@ from itertools import product
 
 from kvstore.extensions.mesh.common_types import matches_labels
 from kvstore.extensions.mesh.lint.warning import describe_label_values
-from kvstore.extensions.mesh.lint.workload_index import WorkloadIndex
 from kvstore.extensions.mesh.policies import SelectorIndex
-from kvstore.extensions.mesh.workloads import Workload
+from kvstore.extensions.mesh.workloads import Workload, WorkloadIndex
 from tests.unit.extensions.mesh.builders import document
 
 VALUES = {

@@ -26,8 +26,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.extensions.mesh.envoy.access import InboundPolicies
-from kvstore.extensions.mesh.envoy.gateway.access import policies_of, request_rules_of
+from kvstore.extensions.mesh.envoy.access import InboundPolicies, RbacRules
 from kvstore.extensions.mesh.envoy.gateway.filters import BODY_FILTER, body_limit
 from kvstore.extensions.mesh.envoy.gateway.key_in_url import URL_FILTER
 from kvstore.extensions.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
@@ -37,7 +36,7 @@ from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort
 from kvstore.extensions.mesh.envoy.gateway.routes import no_route, no_route_for_head
 from kvstore.extensions.mesh.envoy.messages import packed
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER
-from kvstore.extensions.mesh.envoy.node_metadata import GatewaySettings
+from kvstore.extensions.mesh.envoy.node_metadata import GatewaySettings, Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.request_rules import (
     add_external_checks,
@@ -49,6 +48,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_action,
     token_filter,
 )
+from kvstore.extensions.mesh.gateway import ServerTlsMode
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 
 _ANY_REQUEST: Final = RouteMatch(prefix="/")
@@ -115,3 +115,29 @@ def _enable_route_filters(table: RouteConfiguration, context: TranslationContext
         set_action(table, BODY_FILTER, SkipFilter())
     if URL_FILTER in configured:
         defaults[URL_FILTER].CopyFrom(packed(LuaPerRoute(disabled=True)))
+
+
+# ---- policies of a port -------------------------------------------------------------------------
+
+_MUTUAL: Final = frozenset((ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL))
+"""The modes that require a client certificate."""
+
+
+def policies_of(context: TranslationContext, port: GatewayPort) -> InboundPolicies:
+    """Returns the authorization and JWT policies for a gateway port."""
+    called = port.well_known or port.called
+    return InboundPolicies(context, Inbound(called, port.at[0], port.at[0]))
+
+
+def request_rules_of(
+    context: TranslationContext,
+    port: GatewayPort,
+    table: str,
+    inbound_policies: InboundPolicies | None = None,
+) -> list[RbacRules]:
+    """Returns the RBAC rules for one route configuration of a gateway port. Pass the port's
+    `inbound_policies` to avoid recomputing them."""
+    modes = [each.server.tls.mode for each in port.tables[table] if each.server.tls]
+    return (inbound_policies or policies_of(context, port)).rules(
+        sees_requests=True, is_strict=bool(modes) and _MUTUAL.issuperset(modes)
+    )
