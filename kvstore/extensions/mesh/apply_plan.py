@@ -97,20 +97,20 @@ class ApplyOutcome(StrEnum):
 class ApplyStep(NamedTuple):
     """The planned change to one resource."""
 
-    written: ParsedResource
+    parsed: ParsedResource
     outcome: ApplyOutcome
     changes: tuple[FieldChange, ...] = ()
     """The field changes, if the resource already exists."""
 
 
-def step_of(written: ParsedResource, stored: bytes | None) -> ApplyStep:
+def step_of(parsed: ParsedResource, stored: bytes | None) -> ApplyStep:
     """Compares a resource with its stored value, which is None if it does not exist."""
     if stored is None:
-        return ApplyStep(written, ApplyOutcome.CREATED)
-    if stored == written.value:
-        return ApplyStep(written, ApplyOutcome.UNCHANGED)
-    found = changes(_object(stored), written.document.written)
-    return ApplyStep(written, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
+        return ApplyStep(parsed, ApplyOutcome.CREATED)
+    if stored == parsed.value:
+        return ApplyStep(parsed, ApplyOutcome.UNCHANGED)
+    found = changes(_object(stored), parsed.document.written)
+    return ApplyStep(parsed, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
 
 
 def _object(stored: bytes) -> dict[str, Any]:
@@ -133,8 +133,8 @@ def warnings(
     sources = {each.document.key: each.source for each in applied}
     created = {each.key: each.created for each in active if each.key in sources}
     documents = [each for each in active if each.key not in sources]
-    for written in applied:
-        document = written.document
+    for parsed in applied:
+        document = parsed.document
         documents.append(replace(document, created=created.get(document.key, 0)))
     order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
     found = [

@@ -321,7 +321,7 @@ def _build_resource(
         dry_run = metadata.get("annotations", {}).get(_DRY_RUN) == "true"
         value = replace(value, dry_run=dry_run)
     if isinstance(value, VirtualService | Route):
-        value = replace(value, notes=annotations)
+        value = replace(value, annotations=annotations)
     group = _GROUPS.get(kind, _ISTIO)
     return Document(
         kind,

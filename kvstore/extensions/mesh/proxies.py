@@ -44,7 +44,7 @@ class Proxy(NamedTuple):
     """The time at which it connected."""
     revision: int
     """The store revision that its endpoints reflect."""
-    taken: tuple[ResourceStatus, ...]
+    resources: tuple[ResourceStatus, ...]
     refused: tuple[RejectedResource, ...]
     hidden: tuple[str, ...]
     """Services (`shop/payment`) that its user may not read, and that are therefore hidden from
@@ -54,7 +54,7 @@ class Proxy(NamedTuple):
         """Serializes the status for another member."""
         return [
             *self[:6],
-            [list(each) for each in self.taken],
+            [list(each) for each in self.resources],
             [[*each[:3], list(each.documents)] for each in self.refused],
             list(self.hidden),
         ]
@@ -62,7 +62,7 @@ class Proxy(NamedTuple):
     @classmethod
     def of_packed(cls, packed: Any) -> Proxy:
         """Deserializes another member's value. Raises `ValueError` or `TypeError`."""
-        name, agent, peer, user, since_ms, revision, taken, refused, hidden = packed
+        name, agent, peer, user, since_ms, revision, resources, refused, hidden = packed
         return cls(
             str(name),
             str(agent),
@@ -70,7 +70,7 @@ class Proxy(NamedTuple):
             str(user),
             int(since_ms),
             int(revision),
-            tuple(ResourceStatus(*each) for each in taken),
+            tuple(ResourceStatus(*each) for each in resources),
             tuple(
                 RejectedResource(kind, name, text, tuple(documents))
                 for kind, name, text, documents in refused

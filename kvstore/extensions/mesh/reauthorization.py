@@ -38,7 +38,7 @@ _DENY_ALL: Final[Rules] = {"action": "ALLOW"}
 class OpenStream(NamedTuple):
     """An open connection or in-flight request."""
 
-    place: str
+    location: str
     near: str
     """The proxy's local address, such as `10.0.0.5:8080`."""
     far: str
@@ -61,9 +61,9 @@ def parse_stream_report(line: str) -> OpenStream | None:
         return None
     try:
         report = json.loads(line)
-        place = report.pop(LOCATION_FIELD)
+        location = report.pop(LOCATION_FIELD)
         fields = {name: str(value) for name, value in report.items() if value is not None}
-        return OpenStream(place, **fields)
+        return OpenStream(location, **fields)
     except (ValueError, TypeError, AttributeError, KeyError):
         return None
 
@@ -96,8 +96,8 @@ class ActiveRules(NamedTuple):
     def denies(self, stream: OpenStream) -> bool:
         """Returns whether an open stream would now certainly be denied."""
         if stream.method:
-            return is_denied(stream, self.requests.get(stream.place, ()))
-        chains = self.connections.get(stream.place, {})
+            return is_denied(stream, self.requests.get(stream.location, ()))
+        chains = self.connections.get(stream.location, {})
         if "" in chains or not chains:  # a gateway applies the same rules to all connections
             return is_denied(stream, chains.get("", ()))
         chain = "mutual-tls" if stream.caller else "plain"

@@ -149,7 +149,7 @@ class Endpoint:
         "overrides the service's ports",
     ] = field(default_factory=dict)
     labels: Annotated[Labels, LABELS, "for selectors and subsets"] = field(default_factory=dict)
-    place: Annotated[
+    locality: Annotated[
         Locality, Field("locality", Scalar("locality", _locality), "`region/zone/subzone`")
     ] = NO_LOCALITY
     weight: Annotated[int, number(), "default 1"] = 1

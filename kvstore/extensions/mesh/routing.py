@@ -101,7 +101,7 @@ def _modified_header(name: str) -> str:
     return header_name(name)
 
 
-_VALUE: Final = Scalar("string", lambda place, _: check_format(place.text()))
+_VALUE: Final = Scalar("string", lambda node, _: check_format(node.text()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -823,7 +823,7 @@ class HttpRoute:
     ] = ()
     cors_policy: Annotated[CorsPolicy | None, CORS, "cross-origin resource sharing"] = None
     headers: Annotated[Headers, HEADERS, "header operations"] = Headers()
-    notes: GatewayAnnotations | None = None
+    annotations: GatewayAnnotations | None = None
     """If set, overrides the annotations of the VirtualService."""
     invalid_backend_status: int = 0
     """The HTTP status returned for the traffic share of a nonexistent target. With 0, as in Istio
@@ -981,7 +981,7 @@ class VirtualService:
     export_to: Annotated[
         tuple[str, ...], EXPORT_TO, "client namespaces: `.` (this one), `*` (all, default)"
     ] = ALL_NAMESPACES
-    notes: GatewayAnnotations = NO_ANNOTATIONS
+    annotations: GatewayAnnotations = NO_ANNOTATIONS
 
     def all_gateways(self) -> set[DocumentName]:
         """Returns the gateways named at the top level or in any match."""

@@ -91,7 +91,7 @@ class Identity:
         self._namespace = namespace
         self._rng = rng
         self._wall = wall
-        self._held: CertificateInfo | None = None
+        self._certificate: CertificateInfo | None = None
         self._signer = ""
         """ID of the CA that signed the current certificate."""
         self._due_s = 0.0
@@ -100,14 +100,17 @@ class Identity:
     @property
     def is_valid(self) -> bool:
         """Whether there is an unexpired certificate."""
-        return self._held is not None and self._held.expires_at.timestamp() > self._wall()
+        return (
+            self._certificate is not None
+            and self._certificate.expires_at.timestamp() > self._wall()
+        )
 
     async def obtain(self) -> None:
         """Waits until the files exist. If no member is reachable, existing valid files suffice.
 
         Raises IdentityDeniedError, or OSError if the files cannot be written.
         """
-        self._held = await asyncio.to_thread(self._find)
+        self._certificate = await asyncio.to_thread(self._find)
         if not self.is_valid:
             await self._await_cluster()
         delay_s = limits.BACKOFF_MIN_S
@@ -121,7 +124,7 @@ class Identity:
                         f"cannot obtain a certificate for {self._qualified_name()}: "
                         f"{self._reason(error)}"
                     ) from None
-                self._held = await asyncio.to_thread(self._find)
+                self._certificate = await asyncio.to_thread(self._find)
                 self._failed(self._reason(error))
             if self.is_valid:
                 return
@@ -197,7 +200,7 @@ class Identity:
             )
         )
         await asyncio.to_thread(self.files.write, signed.certificates, key, signed.authorities)
-        self._held = await asyncio.to_thread(self._find)
+        self._certificate = await asyncio.to_thread(self._find)
         self._signer = signed.signer
         self._due_s = self._wall() + self._jittered(signed.renew_after_s)
         self.problem = ""
@@ -210,15 +213,19 @@ class Identity:
 
     def _find(self) -> CertificateInfo | None:
         """Returns the certificate on disk if it belongs to this service."""
-        held = self.files.read()
+        certificate = self.files.read()
         suffix = f"/ns/{self._namespace}/sa/{self._service}"
-        return held if held is not None and held.identity.endswith(suffix) else None
+        return (
+            certificate
+            if certificate is not None and certificate.identity.endswith(suffix)
+            else None
+        )
 
     def _failed(self, problem: str) -> None:
         """Logs the first of consecutive failures, and every failure after the certificate has
         expired."""
         before, self.problem = self.problem, problem
-        if self._held is not None and not self.is_valid:
+        if self._certificate is not None and not self.is_valid:
             _LOG.error(
                 "the certificate of %s expired at %s: %s",
                 self._qualified_name(),
@@ -251,7 +258,11 @@ class Identity:
         return f"{self._namespace}/{self._service}"
 
     def _expiry_text(self) -> str:
-        return "" if self._held is None else f"{self._held.expires_at:%Y-%m-%d %H:%M} UTC"
+        return (
+            ""
+            if self._certificate is None
+            else f"{self._certificate.expires_at:%Y-%m-%d %H:%M} UTC"
+        )
 
 
 def _new_request() -> tuple[bytes, bytes]:

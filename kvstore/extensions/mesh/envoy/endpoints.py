@@ -209,7 +209,7 @@ def _add_endpoints(
         ):
             continue  # one unsupported Unix socket would make the client reject all endpoints
         seen.add(address)
-        group = groups.of(*each.place[:2], each.labels, each.place.subzone)
+        group = groups.of(*each.locality[:2], each.labels, each.locality.subzone)
         group.weight += each.weight or 1
         in_mesh = each.has_identity
         if in_mesh and context.may_disable_mutual_tls(found.namespace):

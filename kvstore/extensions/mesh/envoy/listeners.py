@@ -199,23 +199,23 @@ def outbound_listener(
 ) -> tuple[Listener, list[Reference]]:
     """Builds the outbound listener for one host, and returns its dependencies."""
     backend = backend_of(context, host, port)
-    maker = TcpChainBuilder(context, name, port)
+    builder = TcpChainBuilder(context, name, port)
     needed = []
     if backend.port.protocol.is_http:
         paths = context.push.policies.settings.path_normalization
         built = request_listener(name, at, context.client, paths)
         needed.append(Reference(ResourceType.ROUTES, name))
     else:
-        built = stream_listener(name, at, host, maker)
+        built = stream_listener(name, at, host, builder)
     if detection := detection_of(context, backend):
         (requests,) = built.filter_chains
         if outbound_obstacle(context, backend, detection):
             built.filter_chains.add(filters=requests.filters)
         else:
-            built.filter_chains.extend(maker.chains(host))
+            built.filter_chains.extend(builder.chains(host))
         requests.filter_chain_match.application_protocols.extend(HTTP_ALPN)
         add_inspector(built, detection)
-    return built, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in maker.clusters)]
+    return built, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in builder.clusters)]
 
 
 def request_listener(
@@ -240,10 +240,10 @@ def _shared_chain(name: str, paths: PathNormalization) -> FilterChain:
 
 
 def stream_listener(
-    name: str, at: Sequence[Address], host: Host, maker: TcpChainBuilder
+    name: str, at: Sequence[Address], host: Host, builder: TcpChainBuilder
 ) -> Listener:
     """Builds an outbound TCP listener for one host."""
-    return _listener(name, at, TrafficDirection.OUTBOUND, list(maker.chains(host)))
+    return _listener(name, at, TrafficDirection.OUTBOUND, list(builder.chains(host)))
 
 
 def proxy_listener(at: Address, client: XdsClient, paths: PathNormalization) -> Listener:

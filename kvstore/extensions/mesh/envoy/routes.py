@@ -86,10 +86,10 @@ def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
     )
 
 
-def host_table(name: str, host: Host, port: int, maker: RouteBuilder) -> RouteConfiguration:
+def host_table(name: str, host: Host, port: int, builder: RouteBuilder) -> RouteConfiguration:
     """Builds the route configuration for one host's listener."""
-    routes = list(maker.routes_of(host))
-    names = _names(host, maker.context)
+    routes = list(builder.routes_of(host))
+    names = _names(host, builder.context)
     for route in routes:
         route.decorator.CopyFrom(span_name(host, port))
         for header in route.match.headers:
@@ -210,10 +210,10 @@ def proxy_table(name: str, context: TranslationContext) -> tuple[RouteConfigurat
             if not free:
                 continue
             taken.update(free)
-            maker = RouteBuilder(context, port)
-            routes = [_TUNNEL, *maker.routes_of(host)]
+            builder = RouteBuilder(context, port)
+            routes = [_TUNNEL, *builder.routes_of(host)]
             hosts.append(VirtualHost(name=f"{host.name}:{port}", domains=free, routes=routes))
-            mirrors.update(maker.mirrors)
+            mirrors.update(builder.mirrors)
     namespaces = {context.client.namespace, *(each.namespace for each in context.service_names())}
     service = _service_route(namespaces, context.push.domain, context.retries)
     rest = [_TUNNEL, *_reserved_routes(service), service, _PASSTHROUGH_ROUTE]

@@ -321,10 +321,10 @@ class Translation:
             server = server_listener(name, context)
             return context.result(finished(ResourceType.LISTENER, name, server))
         host, port = context.authority(name)
-        maker = RouteBuilder(context, port)
-        built = target_listener(name, grpc_routes(maker, host))
+        builder = RouteBuilder(context, port)
+        built = target_listener(name, grpc_routes(builder, host))
         listener = finished(ResourceType.LISTENER, name, built)
-        return context.result(listener, _clusters(maker.clusters), host.service)
+        return context.result(listener, _clusters(builder.clusters), host.service)
 
     def _called(
         self, parsed: ListenerName, context: TranslationContext
@@ -353,9 +353,9 @@ class Translation:
             return context.result(finished(ResourceType.ROUTES, name, built), _clusters(needed))
         parsed = ListenerName.of(name)
         host = context.host(parsed.host)
-        maker = RouteBuilder(context, parsed.port)
-        built = routes.host_table(name, host, parsed.port, maker)
-        leads_to = _clusters([*maker.clusters, *maker.mirrors])
+        builder = RouteBuilder(context, parsed.port)
+        built = routes.host_table(name, host, parsed.port, builder)
+        leads_to = _clusters([*builder.clusters, *builder.mirrors])
         return context.result(finished(ResourceType.ROUTES, name, built), leads_to, host.service)
 
     # ---- gateways ------------------------------------------------------------------------------

@@ -236,7 +236,7 @@ def at_gateways(
 ) -> Iterator[ExplainFinding]:
     """Describes the gateways that serve the host or route to it. `routing` is the VirtualService
     that applies inside the mesh."""
-    if routing and (message := routing.spec.notes.maintenance):
+    if routing and (message := routing.spec.annotations.maintenance):
         yield ExplainFinding(
             "gateways", False, f"respond with 503 for maintenance: {message} ({routing})"
         )

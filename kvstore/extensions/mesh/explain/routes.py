@@ -53,7 +53,7 @@ class RouteSummary(NamedTuple):
 
     calls: str
     """A description of the matched requests. Empty means all remaining ones."""
-    goals: tuple[DestinationSummary, ...] = ()
+    destinations: tuple[DestinationSummary, ...] = ()
     timeout: str = ""
     """Empty if there is no timeout."""
     retries: str = ""
@@ -88,7 +88,7 @@ def summarize_routes(
 def missing(summaries: Iterable[RouteSummary], *, is_http: bool = True) -> Iterator[ExplainFinding]:
     """Reports the traffic that reaches no instance."""
     for summary in summaries:
-        for destination in summary.goals:
+        for destination in summary.destinations:
             if destination.problem:
                 is_tcp = not is_http or summary.calls == _NOT_HTTP
                 what, effect = (
@@ -103,20 +103,20 @@ def missing(summaries: Iterable[RouteSummary], *, is_http: bool = True) -> Itera
 
 
 def _http_summary(context: TranslationContext, backend: Backend, route: HttpRoute) -> RouteSummary:
-    goals = _destinations(context, backend, route.route)
+    destinations = _destinations(context, backend, route.route)
     if status := route.invalid_backend_status:
         hosts = (target.destination.host for target, _ in weighted_targets(route.route))
-        goals = tuple(
+        destinations = tuple(
             destination
             if context.exists(host)
             else destination._replace(problem=f"{host} does not exist", status=status)
-            for destination, host in zip(goals, hosts, strict=True)
+            for destination, host in zip(destinations, hosts, strict=True)
         )
     return RouteSummary(
         _either(map(describe_http_match, route.match)),
-        goals,
+        destinations,
         format_duration_ms(route.timeout_ms) if route.timeout_ms else "",
-        describe_retries(route.retries) if goals else "",
+        describe_retries(route.retries) if destinations else "",
         tuple(describe_actions(route)),
     )
 

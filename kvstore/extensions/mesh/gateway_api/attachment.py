@@ -158,19 +158,19 @@ class _Translator:
             ResourceCondition(route.key, about, ACCEPTED, is_accepted, reason, text, field)
         )
 
-    def _record_resolved_refs(self, usable: BackendValidator, parent: Parent) -> None:
+    def _record_resolved_refs(self, validator: BackendValidator, parent: Parent) -> None:
         """Records a route's `ResolvedRefs` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         found = [
             (f"spec.rules[{at}].{_field_of(rule, backend_at)}", backend, problem)
-            for at, rule in enumerate(usable.document.spec.rules)
+            for at, rule in enumerate(validator.document.spec.rules)
             for backend_at, backend in enumerate(rule.backends)
-            if (problem := usable.problem(backend))
+            if (problem := validator.problem(backend))
         ]
-        key = usable.document.key
+        key = validator.document.key
         for field, backend, problem in found:
             reason = "InvalidKind" if backend.problem else "RefNotPermitted"
-            is_http = usable.document.kind is Kind.HTTP_ROUTE
+            is_http = validator.document.kind is Kind.HTTP_ROUTE
             outcome = "requests gets a 500" if is_http else "traffic is rejected"
             text = f"{problem}, so its share of the {outcome}"
             self._conditions.append(
@@ -276,10 +276,10 @@ class _Translator:
             attached: dict[bytes, Attached] = {}
             for rank, name in enumerate(_covering_names(host)):
                 for document in by_host.get(name, ()):
-                    usable = BackendValidator(document, self._grants)
-                    found = Attached(usable, 0, rank, scheme, listener.port)
+                    validator = BackendValidator(document, self._grants)
+                    found = Attached(validator, 0, rank, scheme, listener.port)
                     attached.setdefault(document.key, found)
-            documents: list[AnyDocument] = [each.usable.document for each in attached.values()]
+            documents: list[AnyDocument] = [each.validator.document for each in attached.values()]
             routes_here = http_routes(attached.values())
             if not attached and any(covers(other, host) for other in others):
                 # Otherwise the less specific listener would get these requests.
@@ -401,10 +401,10 @@ def _covering_names(host: str) -> Iterator[str]:
         yield "*"
 
 
-def _merged_annotations(notes: Iterable[GatewayAnnotations]) -> GatewayAnnotations:
+def _merged_annotations(annotations: Iterable[GatewayAnnotations]) -> GatewayAnnotations:
     """Combines the annotations of several routes: the first API key override, all open routes, and
     maintenance only if all have it. Each route also keeps its own annotations."""
-    found = list(notes)
+    found = list(annotations)
     return GatewayAnnotations(
         next((each.is_open for each in found if each.is_open is not None), None),
         tuple(name for each in found for name in each.open_routes),
@@ -418,11 +418,13 @@ def _generated_resource(
     """Wraps a generated VirtualService in a resource named after its oldest source."""
     parts = by_age({each.key: each for each in documents}.values())
     first = parts[0]
-    notes = _merged_annotations(each.spec.notes for each in parts if isinstance(each.spec, Route))
+    annotations = _merged_annotations(
+        each.spec.annotations for each in parts if isinstance(each.spec, Route)
+    )
     return Document(
         first.kind,
         first.name,
-        replace(service, notes=notes),
+        replace(service, annotations=annotations),
         first.written,
         first.created,
         parts=tuple(parts),

@@ -60,7 +60,7 @@ def _selector(
     return (*own, *expressions)
 
 
-_LABEL_VALUE: Final = Scalar("string", lambda place, _: place.text())
+_LABEL_VALUE: Final = Scalar("string", lambda node, _: node.text())
 _SELECTOR: Final = Message(
     "LabelSelector",
     "Selects namespaces by [their labels](#namespace-selectors).",

@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.schema.fields import (
 from kvstore.extensions.mesh.schema.scalars import NAMESPACE, TEXT, choice, one_line
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 
-_ANY_GROUP: Final = Scalar("string", lambda place, _: place.text())
+_ANY_GROUP: Final = Scalar("string", lambda node, _: node.text())
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",

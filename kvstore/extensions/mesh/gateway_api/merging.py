@@ -62,7 +62,7 @@ class BackendValidator:
 class Attached(NamedTuple):
     """A route attached to one of its parents."""
 
-    usable: BackendValidator
+    validator: BackendValidator
     port: int = 0
     """The service port to which it applies, or 0 for all."""
     host_rank: int = 0
@@ -85,7 +85,7 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
     entries: list[_MatchEntry] = []
     rules: list[tuple[Attached, Rule]] = []
     for each in attached:
-        document = each.usable.document
+        document = each.validator.document
         for at, rule in enumerate(document.spec.rules):
             rules.append((each, rule))
             for match_at, ranked in enumerate(rule.matches):
@@ -111,20 +111,20 @@ def _age(document: AnyDocument) -> tuple[int, DocumentName]:
 def _build_routes(
     attached: Attached, rule: Rule, matches: tuple[HttpMatch, ...]
 ) -> Sequence[HttpRoute]:
-    usable, notes = attached.usable, attached.usable.document.spec.notes
+    validator, annotations = attached.validator, attached.validator.document.spec.annotations
     mirrors = tuple(
         Mirror(each.backend.target.destination, each.per_million)
         for each in rule.mirrors
-        if each.per_million and not usable.problem(each.backend)
+        if each.per_million and not validator.problem(each.backend)
     )
-    if notes.limit or notes.limit_by_address:
-        notes = replace(notes, owner=usable.document.key.decode())
-    route = replace(rule.http, match=matches, mirrors=mirrors, notes=notes)
+    if annotations.limit or annotations.limit_by_address:
+        annotations = replace(annotations, owner=validator.document.key.decode())
+    route = replace(rule.http, match=matches, mirrors=mirrors, annotations=annotations)
     if route.redirect:
         return _redirects(route, route.redirect, attached)
-    status = _UNAVAILABLE if usable.document.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
+    status = _UNAVAILABLE if validator.document.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
     targets = tuple(each.target for each in rule.backends)
-    valid = tuple(each.target for each in rule.backends if not usable.problem(each))
+    valid = tuple(each.target for each in rule.backends if not validator.problem(each))
     return (restricted_to(replace(route, route=targets, invalid_backend_status=status), valid),)
 
 
@@ -148,13 +148,13 @@ _CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
 """A nonexistent subset, so that connections to it are closed."""
 
 
-def connections_to(usable: BackendValidator, rule: Rule) -> tuple[Target, ...]:
+def connections_to(validator: BackendValidator, rule: Rule) -> tuple[Target, ...]:
     """Returns the targets of a TCP, TLS or UDP rule. Connections in the share of an invalid backend
     are closed."""
     if not any(each.target.weight for each in rule.backends):
         return (Target(_CLOSED),)
     return tuple(
-        replace(each.target, destination=_CLOSED) if usable.problem(each) else each.target
+        replace(each.target, destination=_CLOSED) if validator.problem(each) else each.target
         for each in rule.backends
     )
 

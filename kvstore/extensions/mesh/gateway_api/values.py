@@ -111,7 +111,7 @@ class Route:
     hostnames: tuple[str, ...] = ()
     """`shop.example.com` or `*.example.com`. Empty uses the listener's hostname."""
     rules: tuple[Rule, ...] = ()
-    notes: GatewayAnnotations = NO_ANNOTATIONS
+    annotations: GatewayAnnotations = NO_ANNOTATIONS
 
 
 class From(StrEnum):

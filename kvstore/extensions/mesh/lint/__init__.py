@@ -37,7 +37,7 @@ def check(
     directory = HostDirectory(policies, services)
     found = {(each.document.key, each.field, each.text): each for each in _all(policies, directory)}
     order = {each.key: at for at, each in enumerate(policies.documents)}
-    return sorted(found.values(), key=lambda advice: order[advice.document.key])
+    return sorted(found.values(), key=lambda warning: order[warning.document.key])
 
 
 def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

@@ -192,19 +192,21 @@ def _check_denials(
 
 def _check_annotations(service: Document[VirtualService]) -> Iterator[LintWarning]:
     """Warns about annotations that have no effect or that name a nonexistent route."""
-    if not service.spec.hosts and service.spec.notes != NO_ANNOTATIONS:
+    if not service.spec.hosts and service.spec.annotations != NO_ANNOTATIONS:
         text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
         yield LintWarning(service, "metadata.annotations", f"{text} delegates to it")
         return
     route_names = [route.name for route in service.spec.http if route.name]
-    for name in service.spec.notes.open_routes:
+    for name in service.spec.annotations.open_routes:
         if name not in route_names:
             text = (
                 f"kvstore/open: unknown route {name:.60}; named routes: {format_list(route_names)}"
             )
             yield LintWarning(service, "metadata.annotations", text)
-    notes = service.spec.notes
-    if (notes.limit or notes.limit_by_address) and not (notes.is_open or notes.open_routes):
+    annotations = service.spec.annotations
+    if (annotations.limit or annotations.limit_by_address) and not (
+        annotations.is_open or annotations.open_routes
+    ):
         text = (
             "the rate limit applies only to routes that need no API key; mark those with "
             "kvstore/open"

@@ -155,7 +155,7 @@ def _missing(destination: Destination, directory: HostDirectory, failure: str) -
 
 def _check_annotations(route: Document[Route]) -> Iterator[LintWarning]:
     names = [rule.http.name for rule in route.spec.rules if rule.http.name]
-    for name in route.spec.notes.open_routes:
+    for name in route.spec.annotations.open_routes:
         if name not in names:
             text = f"kvstore/open: unknown rule {name:.60}; named rules: {format_list(names)}"
             yield LintWarning(route, "metadata.annotations", text)

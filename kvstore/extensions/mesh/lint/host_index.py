@@ -106,4 +106,4 @@ class HostDirectory:
 
 def _workload(found: Endpoint) -> Workload:
     account = found.service_account if found.has_identity else ""
-    return Workload(found.address, found.labels, found.ports, account, found.place)
+    return Workload(found.address, found.labels, found.ports, account, found.locality)

@@ -253,15 +253,15 @@ _NEVER: Final = RouteMatch(prefix="", runtime_fraction=RuntimeFractionalPercent(
 a newly added cluster."""
 
 
-def routes_of(maker: RouteBuilder, host: Host) -> Iterator[Route]:
+def routes_of(builder: RouteBuilder, host: Host) -> Iterator[Route]:
     """Builds all routes of a host."""
-    for route in maker.routes_of(host):
+    for route in builder.routes_of(host):
         for name in [each for each in route.typed_per_filter_config if each != _KNOWN_FILTER]:
             del route.typed_per_filter_config[name]
         if route.HasField("route"):
             _translate(route)
             if not route.route.hash_policy:
-                maker.clusters.update(dict.fromkeys(spread(route.route, maker.context)))
+                builder.clusters.update(dict.fromkeys(spread(route.route, builder.context)))
             if weighted := route.route.weighted_clusters.clusters:
                 # gRPC for Node.js assumes a total weight of 100 unless it is set.
                 total = sum(each.weight.value for each in weighted)
@@ -269,7 +269,7 @@ def routes_of(maker: RouteBuilder, host: Host) -> Iterator[Route]:
         if prefix := route.match.path_separated_prefix:  # not supported by gRPC
             route.match.safe_regex.regex = below(prefix)
         yield route
-    for cluster in dict.fromkeys(maker.idle(host)):
+    for cluster in dict.fromkeys(builder.idle(host)):
         yield Route(match=_NEVER, route=RouteAction(cluster=cluster))
 
 

@@ -81,7 +81,7 @@ class MeshChanges:
             changed = [each for each in steps if each.outcome is not ApplyOutcome.UNCHANGED]
             if request.dry_run:
                 return {}
-            return {each.written.document.key: each.written.value for each in changed}
+            return {each.parsed.document.key: each.parsed.value for each in changed}
 
         keys = [each.document.key for each in loaded.documents]
         revision = await self._change(call, keys, decide, writes=not request.dry_run)

@@ -118,19 +118,19 @@ class GatewayService(GrpcService):
     @rpc("ListPlans")
     async def _list_plans(self, _request: pb.ListPlansRequest, call: Call) -> pb.ListPlansResponse:
         response = pb.ListPlansResponse()
-        keys = AsyncKV(self._node, call)
-        async for plan in _decoded(keys, PLANS_PREFIX, decode_plan, response.problems):
+        store = AsyncKV(self._node, call)
+        async for plan in _decoded(store, PLANS_PREFIX, decode_plan, response.problems):
             response.plans.append(_plan_message(plan))
         return response
 
     @rpc("DeletePlan")
     async def _delete_plan(self, request: pb.DeletePlanRequest, call: Call) -> bytes:
         name = read_plan_name(request.name)
-        keys = AsyncKV(self._node, call)
-        before = await keys.range(rpc_pb2.RangeRequest(key=plan_key(name)))
+        store = AsyncKV(self._node, call)
+        before = await store.range(rpc_pb2.RangeRequest(key=plan_key(name)))
         if not before.kvs:
             raise _plan_not_found(name)
-        clients = _decoded(keys, CLIENTS_PREFIX, decode_client, {})
+        clients = _decoded(store, CLIENTS_PREFIX, decode_client, {})
         users = [each.name async for each in clients if each.plan == name]
         if users:
             user_names = ", ".join(users[:5]) + (" …" if users[5:] else "")
@@ -152,13 +152,13 @@ class GatewayService(GrpcService):
     @rpc("CreateKey")
     async def _create_key(self, request: pb.CreateKeyRequest, call: Call) -> pb.CreateKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
-        keys = AsyncKV(self._node, call)
-        await _require_plan(keys, plan)
+        store = AsyncKV(self._node, call)
+        await _require_plan(store, plan)
         secret = new_secret()
         key = ApiKey(digest_of(secret), self._node.wall_ms())
         unconfirmed = await self._write(call, _put_client_txn(Client(name, plan, (key,)), 0))
         if unconfirmed is None:
-            await _require_plan(keys, plan)
+            await _require_plan(store, plan)
             raise _key_exists_error(name)
         return pb.CreateKeyResponse(client=name, plan=plan, key=secret, silent_members=unconfirmed)
 
@@ -167,13 +167,13 @@ class GatewayService(GrpcService):
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
         digest = digest_of(read_api_key(request.key))
         client = Client(name, plan, (ApiKey(digest, self._node.wall_ms()),))
-        keys = AsyncKV(self._node, call)
+        store = AsyncKV(self._node, call)
         for _ in range(_ATTEMPTS):
-            await _require_plan(keys, plan)
-            before = await keys.range(rpc_pb2.RangeRequest(key=client_key(name)))
+            await _require_plan(store, plan)
+            before = await store.range(rpc_pb2.RangeRequest(key=client_key(name)))
             if before.kvs:
                 raise _key_exists_error(name)
-            async for other in _decoded(keys, CLIENTS_PREFIX, decode_client, {}):
+            async for other in _decoded(store, CLIENTS_PREFIX, decode_client, {}):
                 if any(key.digest == digest for key in other.keys):
                     raise _key_in_use_error(other.name)
             write = _put_client_txn(client, 0)
@@ -187,8 +187,8 @@ class GatewayService(GrpcService):
     async def _list_keys(self, _request: pb.ListKeysRequest, call: Call) -> pb.ListKeysResponse:
         response = pb.ListKeysResponse()
         now_ms = self._node.wall_ms()
-        keys = AsyncKV(self._node, call)
-        async for client in _decoded(keys, CLIENTS_PREFIX, decode_client, response.problems):
+        store = AsyncKV(self._node, call)
+        async for client in _decoded(store, CLIENTS_PREFIX, decode_client, response.problems):
             message = response.clients.add(name=client.name, plan=client.plan)
             for key in client.keys:
                 if key.is_valid(now_ms):
@@ -286,10 +286,10 @@ class GatewayService(GrpcService):
     async def _read_index(self, call: Call) -> tuple[int, PlanIndex]:
         """Reads all plans and clients. Returns them with a revision, and they are current if none
         was modified after it."""
-        keys, index = AsyncKV(self._node, call), PlanIndex()
-        first = await keys.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
+        store, index = AsyncKV(self._node, call), PlanIndex()
+        first = await store.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
         for prefix in (PLANS_PREFIX, CLIENTS_PREFIX):
-            async for kv in keys.scan_prefix(prefix, _PAGE):
+            async for kv in store.scan_prefix(prefix, _PAGE):
                 index.put(kv.key, kv.value)
         return first.header.revision, index
 
@@ -299,11 +299,11 @@ class GatewayService(GrpcService):
     async def _get_usage(self, request: pb.GetUsageRequest, call: Call) -> pb.GetUsageResponse:
         client = read_client_name(request.client) if request.client else ""
         days = min(request.days, USAGE_DAYS) if request.days > 0 else USAGE_DAYS
-        keys = AsyncKV(self._node, call)
+        store = AsyncKV(self._node, call)
         # Check permissions first, so that an unauthorized caller cannot trigger a cluster-wide
         # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
-        await keys.range(first)
+        await store.range(first)
         await self._members.broadcast(_FLUSH_METHOD, 0)
         with suppress(EtcdError, TimeoutError):
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -313,7 +313,9 @@ class GatewayService(GrpcService):
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
             usage_prefix = usage_key(day, client)
             async for kv in (
-                _single_key(keys, usage_prefix) if client else keys.scan_prefix(usage_prefix, _PAGE)
+                _single_key(store, usage_prefix)
+                if client
+                else store.scan_prefix(usage_prefix, _PAGE)
             ):
                 for each in counted(kv.key, kv.value, by_hour=request.by_hour):
                     if len(response.usage) >= _ROWS_MAX:
@@ -349,8 +351,8 @@ class GatewayService(GrpcService):
         raise _CONTENDED
 
 
-async def _require_plan(keys: AsyncKV, plan: str) -> None:
-    if await keys.get(plan_key(plan)) is None:
+async def _require_plan(store: AsyncKV, plan: str) -> None:
+    if await store.get(plan_key(plan)) is None:
         raise _plan_not_found(plan)
 
 
@@ -472,13 +474,13 @@ def _plan_message(plan: Plan) -> pb.Plan:
 
 
 async def _decoded(
-    keys: AsyncKV,
+    store: AsyncKV,
     prefix: bytes,
     decode: Callable[[str, bytes], T],
     problems: MutableMapping[str, str],
 ) -> AsyncIterator[T]:
     """Yields the decoded values under a prefix, and records undecodable ones in `problems`."""
-    async for kv in keys.scan_prefix(prefix, _PAGE):
+    async for kv in store.scan_prefix(prefix, _PAGE):
         try:
             value = decode(kv.key.removeprefix(prefix).decode(errors="replace"), kv.value)
         except ValidationError as error:
@@ -487,7 +489,7 @@ async def _decoded(
             yield value
 
 
-async def _single_key(keys: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
+async def _single_key(store: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
     """Yields one key if it exists."""
-    if (kv := await keys.get(key)) is not None:
+    if (kv := await store.get(key)) is not None:
         yield kv

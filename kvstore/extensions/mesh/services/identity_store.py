@@ -50,7 +50,7 @@ class AuthorityStore:
     """One member's cached access to the mesh CAs."""
 
     def __init__(self, node: Node, cipher: SecretCipher | None) -> None:
-        self._keys = AsyncKV(node, _MemberCaller())
+        self._store = AsyncKV(node, _MemberCaller())
         self._cipher = cipher
         self._cached: tuple[int, Authorities | None] = 0, None
         """The cached record and its revision."""
@@ -78,7 +78,7 @@ class AuthorityStore:
         re-encrypted (0 or 1)."""
         cipher = await self._require_vault()
         for _ in range(_ATTEMPTS):
-            kv = await self._keys.get(RECORD)
+            kv = await self._store.get(RECORD)
             if kv is None or key_id(kv.value) in ("", cipher.active_key_id):
                 return 0
             record = decrypt_value(cipher, kv, _DESCRIPTION)
@@ -96,7 +96,7 @@ class AuthorityStore:
     async def _read(self, cipher: SecretCipher) -> tuple[int, Authorities | None]:
         from kvstore.extensions.mesh.services.authorities import unpack
 
-        kv = await self._keys.get(RECORD)
+        kv = await self._store.get(RECORD)
         cached: tuple[int, Authorities | None] = 0, None
         if kv is not None:
             if kv.mod_revision == self._cached[0]:
@@ -111,4 +111,4 @@ class AuthorityStore:
         write = rpc_pb2.TxnRequest(
             compare=[unchanged(RECORD, revision)], success=[put_op(RECORD, ciphertext)]
         )
-        return (await self._keys.txn(write)).succeeded
+        return (await self._store.txn(write)).succeeded

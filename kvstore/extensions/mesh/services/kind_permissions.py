@@ -51,20 +51,20 @@ def without_denied(
 
 
 def _denial(
-    written: ParsedResource,
+    parsed: ParsedResource,
     permissions: UserPermissions,
     old: StoredKey | None,
     *,
     writes: bool,
 ) -> str:
-    key = written.document.key
-    if written.document.kind not in LATER_KINDS:
+    key = parsed.document.key
+    if parsed.document.kind not in LATER_KINDS:
         return ""
     if not permissions.readable.covers(key, b"") or (
         writes and not permissions.writable.covers(key, b"")
     ):
         return f"it requires {'read and write' if writes else 'read'} permission on {key.decode()}"
-    return slice_denial(permissions, key, old, written.value) if writes else ""
+    return slice_denial(permissions, key, old, parsed.value) if writes else ""
 
 
 def slice_denial(

@@ -85,7 +85,7 @@ def problem_message(problem: Problem, target: ClientType | None = None) -> Any:
 
 def applied(step: ApplyStep) -> Any:
     """Returns an Applied message."""
-    resource = step.written.document
+    resource = step.parsed.document
     return pb.Applied(
         document=name_message(resource.kind, resource.name),
         outcome=_OUTCOMES[step.outcome],
@@ -167,7 +167,7 @@ def _route(route: RouteSummary) -> Any:
                 instances=each.instances,
                 others=each.others,
             )
-            for each in route.goals
+            for each in route.destinations
         ],
         timeout=route.timeout,
         retries=route.retries,
@@ -179,6 +179,6 @@ def _proxy(proxy: Proxy) -> Any:
     return pb.Proxy(
         name=proxy.name,
         agent=proxy.agent,
-        resources=[pb.Resource(**each._asdict()) for each in proxy.taken],
+        resources=[pb.Resource(**each._asdict()) for each in proxy.resources],
         refused=[pb.Refusal(**each._asdict()) for each in proxy.refused],
     )

@@ -217,8 +217,8 @@ def _lint_files(loaded: LoadResult, readable: ReadableSnapshot) -> tuple[int, li
     problems = [each for each in loaded.problems if not each.is_warning or not each.document]
     problems += warnings(loaded.documents, readable.resources, readable.views(), readable.domain)
     results = [messages.problem_message(each) for each in problems]
-    for written in loaded.documents:
-        results += _unsupported_warnings(written.document, written.source)
+    for parsed in loaded.documents:
+        results += _unsupported_warnings(parsed.document, parsed.source)
     return len(loaded.documents), _group_by_resource(results)
 
 
@@ -245,8 +245,8 @@ def _unsupported_warnings(resource: AnyDocument, source: str) -> Iterator[Any]:
     """Yields a warning for each part of a resource that some kind of client does not support."""
     for target in ClientType:
         for remark in unsupported(resource, target):
-            advice = LintWarning(resource, *remark)
-            problem = Problem(source, advice.line, *remark, True, str(resource))
+            warning = LintWarning(resource, *remark)
+            problem = Problem(source, warning.line, *remark, True, str(resource))
             yield messages.problem_message(problem, target)
 
 
@@ -279,7 +279,7 @@ def _belongs_to(proxy: Proxy, service: ServiceName | None) -> bool:
 
 def _outbound_status(proxy: Proxy) -> Proxy:
     """Drops the proxy's NACKs that concern other services."""
-    names = {(each.kind, each.name) for each in proxy.taken}
+    names = {(each.kind, each.name) for each in proxy.resources}
     rejected = (each for each in proxy.refused if (each.kind, each.name) in names)
     return proxy._replace(refused=tuple(rejected))
 
@@ -287,13 +287,13 @@ def _outbound_status(proxy: Proxy) -> Proxy:
 def _inbound_status(proxy: Proxy) -> Proxy:
     """Keeps only the proxy's NACKs that concern inbound traffic."""
     rejected = (each for each in proxy.refused if each.name.startswith(f"{INBOUND}|"))
-    return proxy._replace(taken=(), refused=tuple(rejected))
+    return proxy._replace(resources=(), refused=tuple(rejected))
 
 
 def _proxy_findings(callers: Sequence[Proxy], proxies: Iterable[Proxy]) -> Iterator[ExplainFinding]:
     """Reports how many callers have the latest configuration, and what proxies have rejected."""
     if callers:
-        newest = sum(all(it.is_newest for it in each.taken) for each in callers)
+        newest = sum(all(it.is_newest for it in each.resources) for each in callers)
         text = f"{newest} of {len(callers)} callers have the latest configuration"
         yield ExplainFinding("proxies", newest == len(callers), text)
     for each in proxies:

@@ -30,7 +30,7 @@ def route_status(route: Document[Route], context: StatusContext) -> Status:
         rejections = context.failures(route, ACCEPTED, field=f"spec.parentRefs[{at}]")
         if parent.host:
             rejections += _service_checks(route, parent.host, context)
-        usable = BackendValidator(route, None if parent.host else context.grants)
+        validator = BackendValidator(route, None if parent.host else context.grants)
         written = route.written["spec"]["parentRefs"][at]
         parents.append(
             {
@@ -38,7 +38,7 @@ def route_status(route: Document[Route], context: StatusContext) -> Status:
                 "controllerName": context.controller_of(_gateway_of(parent, context)),
                 "conditions": [
                     worst(ACCEPTED, rejections),
-                    worst(RESOLVED, _references(usable, context)),
+                    worst(RESOLVED, _references(validator, context)),
                 ],
             }
         )
@@ -64,11 +64,11 @@ def _service_checks(
     yield context.existence(ACCEPTED, "NoMatchingParent", host, namespace)
 
 
-def _references(usable: BackendValidator, context: StatusContext) -> Iterator[StatusCondition]:
-    route = usable.document
+def _references(validator: BackendValidator, context: StatusContext) -> Iterator[StatusCondition]:
+    route = validator.document
     for rule in route.spec.rules:
         for backend in (*rule.backends, *(each.backend for each in rule.mirrors)):
-            if problem := usable.problem(backend):
+            if problem := validator.problem(backend):
                 reason = "InvalidKind" if backend.problem else "RefNotPermitted"
                 yield failed(RESOLVED, reason, problem)
             else:

@@ -54,7 +54,7 @@ class ResourceBuilder(Protocol):
 class CacheSubscriber(Protocol):
     """A subscriber to cache entries: a client's stream."""
 
-    def on_update(self, item: CacheEntry) -> None:
+    def on_update(self, entry: CacheEntry) -> None:
         """Called when an entry is first built or has a new version."""
 
     def resubscribe(self, only: Collection[Reference] | None = None) -> None:
@@ -114,7 +114,7 @@ class CacheEntry:
 class _Build(NamedTuple):
     """A build in progress."""
 
-    item: CacheEntry
+    entry: CacheEntry
     steps: Steps
     changed: set[ServiceName]
     """Services that have changed since the build started."""
@@ -127,7 +127,7 @@ class ResourceCache:
         self._builder: ResourceBuilder | None = None
         self._services: Container[ServiceName] = ()
         self._known_services: set[ServiceName] = set()
-        self._items: dict[tuple[Reference, XdsClient], CacheEntry] = {}
+        self._entries: dict[tuple[Reference, XdsClient], CacheEntry] = {}
         self._by_service: dict[ServiceName, dict[CacheEntry, None]] = {}
         self._with_endpoints: dict[ServiceName, dict[CacheEntry, None]] = {}
         """The entries of `_by_service` that contain addresses and statuses. There are few of them,
@@ -158,7 +158,7 @@ class ResourceCache:
         """Total number of builds."""
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._entries)
 
     # ---- subscriptions -------------------------------------------------------------------------
 
@@ -174,25 +174,25 @@ class ResourceCache:
         self, reference: Reference, client: XdsClient, subscriber: CacheSubscriber
     ) -> CacheEntry:
         """Subscribes to the entry for a client returned by `shared`, and returns the entry."""
-        item = self._items.get((reference, client))
-        if item is None:
-            item = self._items[reference, client] = CacheEntry(reference, client)
+        entry = self._entries.get((reference, client))
+        if entry is None:
+            entry = self._entries[reference, client] = CacheEntry(reference, client)
             if reference.name.startswith(INBOUND) or client.gateway:
-                self._authz_entries[item] = None
-            self._unbuilt[item] = None
-            self._queue(item)
-        item.subscribers[subscriber] = None
-        return item
+                self._authz_entries[entry] = None
+            self._unbuilt[entry] = None
+            self._queue(entry)
+        entry.subscribers[subscriber] = None
+        return entry
 
-    def unsubscribe(self, item: CacheEntry, subscriber: CacheSubscriber) -> None:
+    def unsubscribe(self, entry: CacheEntry, subscriber: CacheSubscriber) -> None:
         """Unsubscribes from an entry, and evicts it if it has no subscribers left."""
-        item.subscribers.pop(subscriber, None)
-        if not item.subscribers:
-            del self._items[item.reference, item.client]
-            self._authz_entries.pop(item, None)
-            self._unbuilt.pop(item, None)
-            self._failed.pop(item, None)
-            self._index(item, item.result, _UNBUILT)
+        entry.subscribers.pop(subscriber, None)
+        if not entry.subscribers:
+            del self._entries[entry.reference, entry.client]
+            self._authz_entries.pop(entry, None)
+            self._unbuilt.pop(entry, None)
+            self._failed.pop(entry, None)
+            self._index(entry, entry.result, _UNBUILT)
 
     def dependents(self, service: ServiceName) -> Iterable[CacheEntry]:
         """Returns the entries that depend on a service's instances."""
@@ -221,21 +221,21 @@ class ResourceCache:
             # Thousands of patterns may change at once, so look up each name's suffixes.
             suffixes = {each[1:] for each in hosts if each.startswith(ANY_HOST)}
             lengths = set(map(len, suffixes))
-            for name, items in by_host.items() if hosts else ():
+            for name, entries in by_host.items() if hosts else ():
                 if (
                     name in hosts
                     or name.startswith(ANY_HOST)
                     or any(name[len(name) - it :] in suffixes for it in lengths if it < len(name))
                 ):
-                    affected |= items
+                    affected |= entries
         return affected
 
     def workload_dependents(self, test: Callable[[Workload], bool]) -> dict[CacheEntry, None]:
         """Returns the entries that depend on the PeerAuthentications of the matching workloads."""
         affected: dict[CacheEntry, None] = {}
-        for workload, items in self._by_workload.items():
+        for workload, entries in self._by_workload.items():
             if test(workload):
-                affected.update(items)
+                affected.update(entries)
         return affected
 
     def unbuilt(self) -> Collection[CacheEntry]:
@@ -249,8 +249,8 @@ class ResourceCache:
         entries."""
         self._builder = builder
         build, self._builds = self._builds, deque()
-        for item in (*stale, *self._failed, *(each.item for each in build)):
-            self._invalidate(item)
+        for entry in (*stale, *self._failed, *(each.entry for each in build)):
+            self._invalidate(entry)
 
     def reset_builder(self, builder: ResourceBuilder, services: Collection[ServiceName]) -> None:
         """Switches to a new builder and invalidates all entries. `services` is a live view of all
@@ -259,8 +259,8 @@ class ResourceCache:
         self._services = services
         self._known_services = set(services)
         self._builds.clear()
-        for item in self._items.values():
-            self._invalidate(item)
+        for entry in self._entries.values():
+            self._invalidate(entry)
 
     def services_changed(
         self, names: Iterable[ServiceName], outlines: Container[ServiceName]
@@ -280,23 +280,23 @@ class ResourceCache:
             if (name in self._services) is not (name in self._known_services):
                 self._known_services ^= {name}
                 affected |= self._by_names
-        for item in affected:
-            self._invalidate(item)
+        for entry in affected:
+            self._invalidate(entry)
 
-    def _invalidate(self, item: CacheEntry) -> None:
-        if not item.is_stale:
-            item.is_stale = True
-            self._queue(item)
+    def _invalidate(self, entry: CacheEntry) -> None:
+        if not entry.is_stale:
+            entry.is_stale = True
+            self._queue(entry)
 
-    def _queue(self, item: CacheEntry) -> None:
-        if item.is_built and item.reference.type is ResourceType.ENDPOINTS:
-            self._urgent.append(item)
-        elif item.reference.type is ResourceType.ENDPOINTS or len(item.subscribers) > 1:
-            self._priority.append(item)
-        elif item.is_built and item.reference.type is ResourceType.LISTENER:
-            self._listeners.append(item)
+    def _queue(self, entry: CacheEntry) -> None:
+        if entry.is_built and entry.reference.type is ResourceType.ENDPOINTS:
+            self._urgent.append(entry)
+        elif entry.reference.type is ResourceType.ENDPOINTS or len(entry.subscribers) > 1:
+            self._priority.append(entry)
+        elif entry.is_built and entry.reference.type is ResourceType.LISTENER:
+            self._listeners.append(entry)
         else:
-            self._others.append(item)
+            self._others.append(entry)
 
     # ---- work ----------------------------------------------------------------------------------
 
@@ -317,17 +317,17 @@ class ResourceCache:
         """Whether high-priority work is pending: notifications, endpoints or shared entries."""
         return bool(self._notifications or self._urgent or self._priority)
 
-    def is_current(self, item: CacheEntry) -> bool:
+    def is_current(self, entry: CacheEntry) -> bool:
         """Returns whether an entry reflects all changes so far."""
-        return not item.is_stale and all(each.item is not item for each in self._builds)
+        return not entry.is_stale and all(each.entry is not entry for each in self._builds)
 
     def notify(self, limit: int) -> int:
         """Delivers up to `limit` pending notifications and returns their number."""
         count = min(limit, len(self._notifications))
         for _ in range(count):
-            subscriber, item = self._notifications.popleft()
-            if subscriber in item.subscribers:
-                subscriber.on_update(item)
+            subscriber, entry = self._notifications.popleft()
+            if subscriber in entry.subscribers:
+                subscriber.on_update(entry)
         return count
 
     def work(self) -> bool:
@@ -345,19 +345,19 @@ class ResourceCache:
             self._step(self._builds.popleft())
         return False
 
-    def _start_build(self, builder: ResourceBuilder, item: CacheEntry) -> None:
-        if any(each.item is item for each in self._builds):
-            self._others.append(item)  # rebuild it after the current build finishes
-        elif item.is_stale and item.subscribers:
-            item.is_stale = False
+    def _start_build(self, builder: ResourceBuilder, entry: CacheEntry) -> None:
+        if any(each.entry is entry for each in self._builds):
+            self._others.append(entry)  # rebuild it after the current build finishes
+        elif entry.is_stale and entry.subscribers:
+            entry.is_stale = False
             self.build_count += 1
-            steps = builder.steps(item.reference.type, item.reference.name, item.client)
-            self._step(_Build(item, steps, set()))
+            steps = builder.steps(entry.reference.type, entry.reference.name, entry.client)
+            self._step(_Build(entry, steps, set()))
 
     def _step(self, build: _Build) -> None:
         """Runs one step of a build. Urgent entries need only one."""
-        result = build.item.result
-        self._failed.pop(build.item, None)
+        result = build.entry.result
+        self._failed.pop(build.entry, None)
         try:
             next(build.steps)
         except StopIteration as end:
@@ -366,67 +366,67 @@ class ResourceCache:
             # Clients keep their current version.
             _LOG.exception(
                 "cannot build xDS resource %s; please report this as a bug",
-                build.item.reference.name,
+                build.entry.reference.name,
             )
-            if build.item.subscribers:
-                self._failed[build.item] = None
+            if build.entry.subscribers:
+                self._failed[build.entry] = None
         else:
             self._builds.append(build)
             return
-        if build.item.subscribers:
+        if build.entry.subscribers:
             self._finish(build, result)
 
     def _finish(self, build: _Build, result: BuildResult) -> None:
-        item, changed = build.item, build.changed
-        before, was_built = item.result, item.is_built
-        self._index(item, before, result)
-        self._unbuilt.pop(item, None)
+        entry, changed = build.entry, build.changed
+        before, was_built = entry.result, entry.is_built
+        self._index(entry, before, result)
+        self._unbuilt.pop(entry, None)
         if (before.resource, before.refers_to) == (result.resource, result.refers_to) and was_built:
-            item.result = result
+            entry.result = result
         else:
-            item.set_result(result)
-            self._notifications.extend((subscriber, item) for subscriber in item.subscribers)
+            entry.set_result(result)
+            self._notifications.extend((subscriber, entry) for subscriber in entry.subscribers)
         # Changes during the build may affect dependencies that were not indexed yet.
         old, new = before.basis, result.basis
         has_names = bool(changed) and new.names and not old.names
         if has_names or any(new.has(each) and not old.has(each) for each in changed):
-            self._invalidate(item)
+            self._invalidate(entry)
 
-    def _index(self, item: CacheEntry, before: BuildResult, after: BuildResult) -> None:
+    def _index(self, entry: CacheEntry, before: BuildResult, after: BuildResult) -> None:
         """Updates the dependency indexes that decide which changes invalidate the entry."""
         old, new = before.basis, after.basis
-        if old == new and _has_endpoints(item, before) is _has_endpoints(item, after):
+        if old == new and _has_endpoints(entry, before) is _has_endpoints(entry, after):
             return
-        _move(item, self._by_service, old.services, new.services)
-        old_services = old.services if _has_endpoints(item, before) else frozenset()
-        new_services = new.services if _has_endpoints(item, after) else frozenset()
-        _move(item, self._with_endpoints, old_services, new_services)
-        _move(item, self._by_namespace, old.namespaces, new.namespaces)
-        _move(item, self._by_routes, old.routes, new.routes)
-        _move(item, self._by_rules, old.rules, new.rules)
-        _move(item, self._by_workload, old.workloads, new.workloads)
-        self._by_names.pop(item, None)
+        _move(entry, self._by_service, old.services, new.services)
+        old_services = old.services if _has_endpoints(entry, before) else frozenset()
+        new_services = new.services if _has_endpoints(entry, after) else frozenset()
+        _move(entry, self._with_endpoints, old_services, new_services)
+        _move(entry, self._by_namespace, old.namespaces, new.namespaces)
+        _move(entry, self._by_routes, old.routes, new.routes)
+        _move(entry, self._by_rules, old.rules, new.rules)
+        _move(entry, self._by_workload, old.workloads, new.workloads)
+        self._by_names.pop(entry, None)
         if new.names:
-            self._by_names[item] = None
+            self._by_names[entry] = None
 
 
-def _has_endpoints(item: CacheEntry, result: BuildResult) -> bool:
+def _has_endpoints(entry: CacheEntry, result: BuildResult) -> bool:
     """Returns whether a result contains addresses and statuses, as endpoints and clusters with
     inline endpoints do."""
-    kind = item.reference.type
+    kind = entry.reference.type
     return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not result.refers_to)
 
 
 def _move(
-    item: CacheEntry,
+    entry: CacheEntry,
     index: dict[Key, dict[CacheEntry, None]],
     old: frozenset[Key],
     new: frozenset[Key],
 ) -> None:
     for key in old - new:
-        items = index[key]
-        del items[item]
-        if not items:
+        entries = index[key]
+        del entries[entry]
+        if not entries:
             del index[key]
     for key in new - old:
-        index.setdefault(key, {})[item] = None
+        index.setdefault(key, {})[entry] = None

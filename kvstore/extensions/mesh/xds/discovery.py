@@ -50,7 +50,7 @@ class XdsServer:
         self,
         name: str,
         catalog: Catalog,
-        subscribers: AckTracker,
+        ack_tracker: AckTracker,
         config: MeshConfigSource,
         users: Users,
         wall_ms: Callable[[], int],
@@ -59,7 +59,7 @@ class XdsServer:
         self.name: Final = name
         self.cache: Final = ResourceCache()
         self._catalog = catalog
-        self._subscribers = subscribers
+        self._ack_tracker = ack_tracker
         self._config = config
         self._users = users
         self._wall_ms = wall_ms
@@ -162,11 +162,11 @@ class XdsServer:
         if touched is None:
             self._translate()
             return
-        for item in touched.regrouped_entries(self.cache):
-            for subscriber in item.subscribers:
+        for entry in touched.regrouped_entries(self.cache):
+            for subscriber in entry.subscribers:
                 outdated = self._outdated.setdefault(subscriber, [])
                 if outdated is not None:
-                    outdated.append(item.reference)
+                    outdated.append(entry.reference)
         for stream in self._streams if touched.aliases else ():
             if stream.client and touched.changes_listeners(stream.client.node):
                 self._outdated[stream] = None
@@ -214,9 +214,9 @@ class XdsServer:
                 if perf_counter() > (deadline if self.cache.is_urgent else low_priority_deadline):
                     break
                 notified += self.cache.work()
-            if self.cache.is_idle and self._subscribers.is_waiting:
+            if self.cache.is_idle and self._ack_tracker.is_waiting:
                 # A client that was sent nothing will never ACK, so recheck the waiters.
-                self._subscribers.update_all()
+                self._ack_tracker.update_all()
         finally:
             self.schedule()
 
@@ -238,11 +238,11 @@ class XdsServer:
 
     def acknowledged(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
         """Handles a client's ACK or NACK of these endpoints."""
-        if self._subscribers.is_waiting:
+        if self._ack_tracker.is_waiting:
             for service in {name for each in results for name in each.basis.services}:
-                self._subscribers.update(EndpointSubscriber(stream, service))
+                self._ack_tracker.update(EndpointSubscriber(stream, service))
             if any(each.basis.namespaces for each in results):
-                self._subscribers.update_all()
+                self._ack_tracker.update_all()
 
     def proxies(self, service: ServiceName | None) -> list[Proxy]:
         """Returns the status of all clients, or of those that subscribe to `service`."""

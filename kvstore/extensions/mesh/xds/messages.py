@@ -139,7 +139,7 @@ _SOTW_FIELD: Final = DiscoveryResponse.RESOURCES_FIELD_NUMBER
 def response(
     type_url: str,
     nonce: str,
-    items: Iterable[CacheEntry],
+    entries: Iterable[CacheEntry],
     removed: Sequence[str] = (),
     *,
     revision: int,
@@ -154,7 +154,7 @@ def response(
         fields.append(missing.SerializeToString())
     elif removed:
         fields.append(DeltaDiscoveryResponse(removed_resources=removed).SerializeToString())
-    fields += [item.encoded.get(sotw) or _field(item, sotw=sotw) for item in items]
+    fields += [entry.encoded.get(sotw) or _field(entry, sotw=sotw) for entry in entries]
     return b"".join(fields)
 
 
@@ -182,8 +182,8 @@ def _error(name: str) -> ResourceError:
     )
 
 
-def _field(item: CacheEntry, *, sotw: bool) -> bytes:
-    resource = item.result.resource
+def _field(entry: CacheEntry, *, sotw: bool) -> bytes:
+    resource = entry.result.resource
     assert resource is not None
     body = Packed(type_url=resource.type, value=resource.body)
     if sotw:
@@ -191,8 +191,8 @@ def _field(item: CacheEntry, *, sotw: bool) -> bytes:
     else:
         wrapper = Resource(name=resource.name, version=resource.version, resource=body)
         encoded = embedded(_DELTA_FIELD, wrapper.SerializeToString())
-    if len(item.subscribers) > 1:
-        item.encoded[sotw] = encoded
+    if len(entry.subscribers) > 1:
+        entry.encoded[sotw] = encoded
     return encoded
 
 

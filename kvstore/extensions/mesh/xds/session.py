@@ -77,10 +77,10 @@ class ResourceDiff(NamedTuple):
 class XdsSession(ABC):
     """The protocol state of one xDS client."""
 
-    def __init__(self, lookup: Lookup, own: OwnListeners, dropped: DropCallback) -> None:
+    def __init__(self, lookup: Lookup, own: OwnListeners, on_drop: DropCallback) -> None:
         self._lookup = lookup
         self._own = own
-        self._dropped = dropped
+        self._on_drop = on_drop
         self._count = 0
         self._referenced_clusters: dict[tuple[ResourceType, str], frozenset[Reference]] = {}
         """For resources that refer to many clusters, those that the last version cleared for
@@ -317,4 +317,4 @@ class XdsSession(ABC):
         for kind, name in dropped:
             if name in self.states[kind].sent:
                 self.states[kind].due[name] = None
-        self._dropped(dropped)
+        self._on_drop(dropped)

@@ -47,8 +47,8 @@ class SotwRequest(NamedTuple):
 class SotwSession(XdsSession):
     """The state-of-the-world xDS session of one gRPC client or Envoy."""
 
-    def __init__(self, lookup: Lookup, own: OwnListeners, dropped: DropCallback) -> None:
-        super().__init__(lookup, own, dropped)
+    def __init__(self, lookup: Lookup, own: OwnListeners, on_drop: DropCallback) -> None:
+        super().__init__(lookup, own, on_drop)
         self._has_named: set[ResourceType] = set()
 
     def handle_request(self, request: SotwRequest) -> list[Nack]:

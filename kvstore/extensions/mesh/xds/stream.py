@@ -117,7 +117,7 @@ class XdsStream:
         self.closed = False
         self._needs_inbound = False
         """Whether the client requests inbound configuration."""
-        self._items: dict[Reference, CacheEntry] = {}
+        self._entries: dict[Reference, CacheEntry] = {}
         self._previous: dict[Reference, CacheEntry] = {}
         """Previous versions of entries, used until the replacements that the client now shares are
         built."""
@@ -236,18 +236,18 @@ class XdsStream:
         return responses
 
     def _send(self, push: Push) -> None:
-        items = [self._entry_for(Reference(push.kind, name)) for name in push.names]
+        entries = [self._entry_for(Reference(push.kind, name)) for name in push.names]
         revision = self._member.revision
-        results = {item.reference.name: item.result for item in items}
+        results = {entry.reference.name: entry.result for entry in entries}
         self._last_sent[push.kind] = revision, results
         results.update(dict.fromkeys(push.removed, BuildResult(None)))
-        self._reply(push.kind, push.nonce, items, push.removed, revision)
+        self._reply(push.kind, push.nonce, entries, push.removed, revision)
 
     def _reply(
         self,
         type_url: str,
         nonce: str,
-        items: Iterable[CacheEntry],
+        entries: Iterable[CacheEntry],
         removed: Sequence[str],
         revision: int,
     ) -> None:
@@ -255,7 +255,7 @@ class XdsStream:
             response(
                 type_url,
                 nonce,
-                items,
+                entries,
                 removed,
                 revision=revision,
                 member=self._member.name,
@@ -270,58 +270,62 @@ class XdsStream:
         return self._member.own(self.client.node)
 
     def _lookup(self, reference: Reference) -> VisibleResource | None:
-        item = self._entry_for(reference)
-        if not item.is_built:
+        entry = self._entry_for(reference)
+        if not entry.is_built:
             return None
         access = self.access
-        return item if access.permit(item.result, reference.type) else _HIDDEN
+        return entry if access.permit(entry.result, reference.type) else _HIDDEN
 
     def _entry_for(self, reference: Reference) -> CacheEntry:
-        item = self._previous.get(reference) if self._previous else None
-        if item is None:
-            item = self._items.get(reference)
-        if item is None:
-            item = self._items[reference] = self._subscribe(reference)
-        return item
+        entry = self._previous.get(reference) if self._previous else None
+        if entry is None:
+            entry = self._entries.get(reference)
+        if entry is None:
+            entry = self._entries[reference] = self._subscribe(reference)
+        return entry
 
     def _subscribe(self, reference: Reference) -> CacheEntry:
         assert self.client is not None
         node = self.client.node
         if reference.name.startswith((PROXY, EDGE)) and not self.access.unrestricted:
             node = replace(node, may_read=self.access.reader)
-        item = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
+        entry = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
         self._member.schedule()
-        return item
+        return entry
 
-    def _release(self, dropped: Iterable[Reference]) -> None:
-        for reference in dropped:
+    def _release(self, on_drop: Iterable[Reference]) -> None:
+        for reference in on_drop:
             self._previous.pop(reference, None)
-            item = self._items.pop(reference, None)
-            if item is not None:
-                self._cache.unsubscribe(item, self)
+            entry = self._entries.pop(reference, None)
+            if entry is not None:
+                self._cache.unsubscribe(entry, self)
 
-    def on_update(self, item: CacheEntry) -> None:
+    def on_update(self, entry: CacheEntry) -> None:
         """Handles a cache entry that was built or has a new version."""
-        if item.reference.type is _ENDPOINTS and not self._previous and self._push_endpoints(item):
+        if (
+            entry.reference.type is _ENDPOINTS
+            and not self._previous
+            and self._push_endpoints(entry)
+        ):
             return
-        self._previous.pop(item.reference, None)
-        self.session.on_resource(item.reference)
+        self._previous.pop(entry.reference, None)
+        self.session.on_resource(entry.reference)
         self._wake()
 
-    def _push_endpoints(self, item: CacheEntry) -> bool:
+    def _push_endpoints(self, entry: CacheEntry) -> bool:
         """Fast path: sends an endpoint update immediately if nothing is pending. Returns whether it
         did."""
-        if self._replies or not self.access.permit(item.result, _ENDPOINTS):
+        if self._replies or not self.access.permit(entry.result, _ENDPOINTS):
             return False
-        name = item.reference.name
-        nonce = self.session.push_endpoints(name, item.version)
+        name = entry.reference.name
+        nonce = self.session.push_endpoints(name, entry.version)
         if not nonce:
             return False
         member = self._member
         revision = member.revision
-        self._last_sent[_ENDPOINTS] = revision, {name: item.result}
+        self._last_sent[_ENDPOINTS] = revision, {name: entry.result}
         reply = response(
-            _ENDPOINTS, nonce, (item,), revision=revision, member=member.name, sotw=self._sotw
+            _ENDPOINTS, nonce, (entry,), revision=revision, member=member.name, sotw=self._sotw
         )
         if not self._writer.offer(reply):
             self._replies.append(reply)
@@ -335,18 +339,18 @@ class XdsStream:
         """
         if self.client is None:
             return
-        for reference in list(self._items) if only is None else only:
-            item = self._items.get(reference)
-            if item is None:
+        for reference in list(self._entries) if only is None else only:
+            entry = self._entries.get(reference)
+            if entry is None:
                 continue
             new = self._subscribe(reference)
-            if new is not item:
-                self._items[reference] = new
+            if new is not entry:
+                self._entries[reference] = new
                 if new.is_built:
                     self.on_update(new)
-                elif item.is_built:
-                    self._previous[reference] = item.copy()
-                self._cache.unsubscribe(item, self)
+                elif entry.is_built:
+                    self._previous[reference] = entry.copy()
+                self._cache.unsubscribe(entry, self)
         if only is None:
             self.session.refresh_listeners()
             self._wake()
@@ -362,19 +366,19 @@ class XdsStream:
             return
         if differs:
             self.resubscribe()
-            for reference in list(self._items):
+            for reference in list(self._entries):
                 self.session.on_resource(reference)
             self._wake()
 
     def close(self) -> None:
         """Releases all subscriptions after the client has disconnected."""
         self.closed = True
-        items = (*self._items.values(), *self._previous.values())
-        results = [each.result for each in items if each.reference.type is ResourceType.ENDPOINTS]
-        self._release([*self._items])
+        entries = (*self._entries.values(), *self._previous.values())
+        results = [each.result for each in entries if each.reference.type is ResourceType.ENDPOINTS]
+        self._release([*self._entries])
         # The session's callbacks form reference cycles with this stream.
         kind = SotwSession if self._sotw else DeltaSession
-        self.session = kind(lambda _reference: None, lambda: (), lambda _dropped: None)
+        self.session = kind(lambda _reference: None, lambda: (), lambda _on_drop: None)
         self._member.disconnected(self, results)
 
     # ---- status --------------------------------------------------------------------------------
@@ -391,36 +395,36 @@ class XdsStream:
         tables = self.session.states[ResourceType.ROUTES]
         while references:
             reference = references.pop()
-            item, state = self._items.get(reference), self.session.states[reference.type]
-            if item is None or not self._cache.is_current(item):
+            entry, state = self._entries.get(reference), self.session.states[reference.type]
+            if entry is None or not self._cache.is_current(entry):
                 return False
             rejected = state.nacks.get(reference.name)
-            if rejected and rejected.version == item.version:
+            if rejected and rejected.version == entry.version:
                 continue
-            if state.acked.get(reference.name, ABSENT) != item.version:
+            if state.acked.get(reference.name, ABSENT) != entry.version:
                 return False
             # Envoy never requests the table of a filter chain that an older one displaces.
             references += (
-                it for it in item.refers_to if it.type is tables.kind and it.name in tables.named
+                it for it in entry.refers_to if it.type is tables.kind and it.name in tables.named
             )
         return True
 
     def entries_for_service(self, service: ServiceName) -> Iterator[CacheEntry]:
         """Returns the client's entries that depend on a service's instances."""
-        if len(self._items) > MANY_RESOURCES:
+        if len(self._entries) > MANY_RESOURCES:
             return self._own_of(self._cache.dependents(service), service)
         # Scan the client's own entries, because the cache may hold many more for other clients.
-        own = [each for each in self._items.values() if each.result.basis.has(service)]
+        own = [each for each in self._entries.values() if each.result.basis.has(service)]
         return self._own_of(own, service)
 
-    def _own_of(self, items: Iterable[CacheEntry], service: ServiceName) -> Iterator[CacheEntry]:
-        for item in items:
-            if self._items.get(item.reference) is item:
-                yield item
+    def _own_of(self, entries: Iterable[CacheEntry], service: ServiceName) -> Iterator[CacheEntry]:
+        for entry in entries:
+            if self._entries.get(entry.reference) is entry:
+                yield entry
         for reference, before in self._previous.items():
             # The client uses the old entry until the new one is built.
             if before.result.basis.has(service):
-                yield self._items[reference]
+                yield self._entries[reference]
 
     def subscribes_to(self, service: ServiceName) -> bool:
         """Returns whether the client receives a service's endpoints."""
@@ -430,18 +434,18 @@ class XdsStream:
         """Returns whether the client has ACKed a service's latest endpoints."""
         state = self.session.states[ResourceType.ENDPOINTS]
         return all(
-            not item.is_stale and state.acked.get(item.reference.name) == item.version
-            for item in self._endpoints_of(service)
+            not entry.is_stale and state.acked.get(entry.reference.name) == entry.version
+            for entry in self._endpoints_of(service)
         )
 
     def _endpoints_of(self, service: ServiceName) -> Iterator[CacheEntry]:
         state = self.session.states[ResourceType.ENDPOINTS]
         return (
-            item
-            for item in self._own_of(self._cache.with_endpoints(service), service)
-            if item.reference.type is state.kind
-            and item.reference.name in state.named
-            and self.access.permit(item.result, state.kind)
+            entry
+            for entry in self._own_of(self._cache.with_endpoints(service), service)
+            if entry.reference.type is state.kind
+            and entry.reference.name in state.named
+            and self.access.permit(entry.result, state.kind)
         )
 
 
@@ -488,19 +492,19 @@ def proxy_of(stream: XdsStream, service: ServiceName | None) -> Proxy:
         user=user.user if user else "",
         since_ms=stream.since_ms,
         revision=stream.acked,
-        taken=tuple(_resource_statuses(stream, service)) if service else (),
+        resources=tuple(_resource_statuses(stream, service)) if service else (),
         refused=tuple(_nack_reports(stream)),
         hidden=tuple(stream.access.hidden),
     )
 
 
 def _resource_statuses(stream: XdsStream, service: ServiceName) -> Iterator[ResourceStatus]:
-    for item in stream.entries_for_service(service):
-        kind, name = item.reference
+    for entry in stream.entries_for_service(service):
+        kind, name = entry.reference
         state = stream.session.states[kind]
         if stream.session.wants(state, name):
             version = state.acked.get(name, ABSENT)
-            is_newest = version == item.version and not item.is_stale
+            is_newest = version == entry.version and not entry.is_stale
             yield ResourceStatus(_KINDS[kind], name, version, is_newest)
 
 

@@ -132,7 +132,7 @@ def test_terminating_endpoints_are_the_last_resort() -> None:
     down = services(REGISTERED._replace(override=Status.DOWN))
     assert "10.0.0.3:3000" in addresses(WEB, unready, of=down)
     found = explain(PushContext(Policies(resources(WEB, ONE, unready)), {}), "web", "shop")
-    assert found.route_summaries[0].goals[0].instances == ("10.0.0.1",)
+    assert found.route_summaries[0].destinations[0].instances == ("10.0.0.1",)
     ready, others = (each.text for each in found.findings if each.topic == "endpoints")
     assert ready == "EndpointSlice shop/web-1: 1 of 1 ready on port 3000"
     assert "0 of 3 ready on port 3000; 10.0.0.2 (not ready), 10.0.0.3 (terminating)" in others

@@ -142,8 +142,8 @@ def test_only_routable_instances_are_listed() -> None:
     found = explain_with()
     (way,) = found.route_summaries
     assert (way.calls, way.timeout, way.retries) == ("", "", "2")
-    (goal,) = way.goals
-    assert (goal.instances, goal.others) == (
+    (destination,) = way.destinations
+    assert (destination.instances, destination.others) == (
         ("payment-1",),
         ("payment-2 (DOWN)", "payment-3 (weight 0)"),
     )
@@ -222,7 +222,7 @@ def test_route_actions_are_described() -> None:
             f"{answers}redirect: {{uri: /new}}}}\n- {{directResponse: {{status: 418}}}}",
         )
     )
-    assert [(way.calls, way.more, way.goals) for way in found.route_summaries] == [
+    assert [(way.calls, way.more, way.destinations) for way in found.route_summaries] == [
         ("path is /old or method is PUT", ("redirect to /new (301)",), ()),
         ("", ("direct response with status 418",), ()),
     ]
@@ -307,7 +307,10 @@ def test_tcp_routes_and_external_hosts() -> None:
         "{destination: {host: payment}, weight: 3}]}]"
     )
     found = explain_with(document("vs", split), called="database")
-    assert [(goal.host, goal.share) for goal in found.route_summaries[0].goals] == [
+    assert [
+        (destination.host, destination.share)
+        for destination in found.route_summaries[0].destinations
+    ] == [
         ("database.shop", 0.25),
         ("payment.shop", 0.75),
     ]
@@ -317,7 +320,7 @@ def test_tcp_routes_and_external_hosts() -> None:
     )
     found = explain_with(entry, called="api.example.com")
     assert (found.host, found.service, found.port) == ("api.example.com", None, 443)
-    assert found.route_summaries[0].goals[0].instances == ("api.example.com",)
+    assert found.route_summaries[0].destinations[0].instances == ("api.example.com",)
     assert found.is_known
     assert not explain_with(called="missing").is_known
 

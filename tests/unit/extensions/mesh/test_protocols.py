@@ -91,7 +91,7 @@ def test_explain_reports_a_service_that_disagrees_with_the_sidecar() -> None:
 def test_explain_lists_the_tcp_route_of_a_port_with_detection() -> None:
     route = document("vs", "hosts: [store]\ntcp: [{route: [{destination: {host: gone}}]}]")
     found = explained({"main": 7000}, route)
-    assert [(way.calls, way.goals[0].host) for way in found.route_summaries] == [
+    assert [(way.calls, way.destinations[0].host) for way in found.route_summaries] == [
         ("not HTTP", "gone.shop"),
         ("", "store.shop"),
     ]

@@ -208,7 +208,7 @@ def test_explain_covers_configured_endpoints() -> None:
     resources.append(entry("address: 3.3.3.3\nlabels: {app: details}", "vm2"))
     resources.append(document("ap", "rules: [{from: [{source: {principals: ['*/sa/cart']}}]}]"))
     found = explain(PushContext(Policies(resources), SHOP), DETAILS, "shop", "order")
-    assert found.route_summaries[0].goals[0].instances == ("2.2.2.2", "3.3.3.3")
+    assert found.route_summaries[0].destinations[0].instances == ("2.2.2.2", "3.3.3.3")
     actual = {(each.topic, each.passes): each.text for each in found.findings}
     assert actual["encryption", True] == "3.3.3.3: plaintext: the instance has no identity"
     assert "order.shop is denied (403)" in actual["access", False]

@@ -190,13 +190,17 @@ class ProxiedInstance(ABC):
         """Instance metadata that advertises mutual TLS, if there is a certificate."""
         return {} if self.no_identity else dict((TLS_MODE,))
 
-    def retry_identity(self, registered: ServiceConfig, change: UpdateRegistration) -> None:
+    def retry_identity(
+        self, registered: ServiceConfig, update_registration: UpdateRegistration
+    ) -> None:
         """Retries a rejected certificate request in the background, and advertises mutual TLS once
         Envoy uses it."""
         if self.no_identity:
-            self.spawn(self._retry_identity(registered, change), "identity")
+            self.spawn(self._retry_identity(registered, update_registration), "identity")
 
-    async def _retry_identity(self, registered: ServiceConfig, change: UpdateRegistration) -> None:
+    async def _retry_identity(
+        self, registered: ServiceConfig, update_registration: UpdateRegistration
+    ) -> None:
         while True:
             await asyncio.sleep(IDENTITY_RETRY_S)
             try:
@@ -210,7 +214,9 @@ class ProxiedInstance(ABC):
                     "obtained a certificate, but cannot start envoy with it: %s; retrying", error
                 )
         self.no_identity = ""
-        change(replace(registered, metadata={**registered.metadata, **self.tls_metadata}))
+        update_registration(
+            replace(registered, metadata={**registered.metadata, **self.tls_metadata})
+        )
         _LOG.info("%s now uses mutual TLS", self.config.service)
         await asyncio.gather(self._identity.renew_forever(), afterwards)
 

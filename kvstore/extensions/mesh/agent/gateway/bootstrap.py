@@ -22,22 +22,22 @@ AUTHZ_REQUESTS_MAX: Final = 100_000
 _CREDENTIALS: Final = "credentials"
 
 
-def labels_of(edge: GatewayConfig) -> dict[str, str]:
+def labels_of(gateway_config: GatewayConfig) -> dict[str, str]:
     """Returns the labels that resources select gateways by, and that DNS uses to distinguish
     them."""
     labels = {"istio": "ingressgateway"}
-    if edge.is_open:
+    if gateway_config.is_open:
         labels |= dict((OPEN_LABEL,))
-    if edge.tcp_ports:
+    if gateway_config.tcp_ports:
         labels |= dict((TCP_LABEL,))
-    if edge.credentials:
+    if gateway_config.credentials:
         labels |= dict((CREDENTIALS_LABEL,))
     return labels
 
 
 def bootstrap(
     config: ServiceConfig,
-    edge: GatewayConfig,
+    gateway_config: GatewayConfig,
     *,
     members: Mapping[str, Any],
     admin: str,
@@ -56,24 +56,28 @@ def bootstrap(
     gateway_metadata = {
         "listen": [
             {"at": format_address(each.ip, each.port), **(pair if each.is_secure else {})}
-            for each in edge.listen
+            for each in gateway_config.listen
         ],
-        "zone": edge.dns_zone,
-        "open": edge.is_open,
-        "without_cluster": "allow" if edge.allows_without_cluster else "refuse",
+        "zone": gateway_config.dns_zone,
+        "open": gateway_config.is_open,
+        "without_cluster": "allow" if gateway_config.allows_without_cluster else "refuse",
         "files": _CREDENTIALS if credentials else "",
-        **({} if edge.trusted_hops is None else {"trusted_hops": edge.trusted_hops}),
-        "proxy_protocol": edge.takes_proxy_protocol,
-        "headers_kib": edge.headers_kib,
+        **(
+            {}
+            if gateway_config.trusted_hops is None
+            else {"trusted_hops": gateway_config.trusted_hops}
+        ),
+        "proxy_protocol": gateway_config.takes_proxy_protocol,
+        "headers_kib": gateway_config.headers_kib,
     }
-    collector = parse_collector(edge.trace_to) if edge.trace_to else None
+    collector = parse_collector(gateway_config.trace_to) if gateway_config.trace_to else None
     node_info = envoy.node(
         config,
         authorities,
         identity=identity,
-        tracing=tracing(collector, edge.trace_sample) if collector else {},
-        access_log=resolve_log_path(edge.access_log),
-        credentials=_CREDENTIALS if edge.credentials else "",
+        tracing=tracing(collector, gateway_config.trace_sample) if collector else {},
+        access_log=resolve_log_path(gateway_config.access_log),
+        credentials=_CREDENTIALS if gateway_config.credentials else "",
         secrets=_CREDENTIALS if credentials else "",
         gateway=gateway_metadata,
     )
@@ -85,7 +89,7 @@ def bootstrap(
         "outlier_detection": _OUTLIER_DETECTION,
         "circuit_breakers": _CIRCUIT_BREAKERS,
     }
-    return envoy.bootstrap(node_info, admin, (member_cluster, *clusters), edge.share)
+    return envoy.bootstrap(node_info, admin, (member_cluster, *clusters), gateway_config.share)
 
 
 def _credentials_cluster(socket: str) -> dict[str, Any]:

@@ -68,14 +68,14 @@ class Gateway:
     ) -> None:
         """`config` must have an ID and an address. Raises StartError."""
         assert config.edge is not None
-        self._edge = config.edge
+        self._gateway_config = config.edge
         self.application = replace(config, metadata={**labels_of(config.edge), **config.metadata})
         self.registered = self.application
         """The registration to publish, final once the gateway is open."""
         self.application_ip: Final = config.address
         self.environment: Mapping[str, str] = {}
         self._client = client
-        binary = find_envoy(self._edge.envoy)
+        binary = find_envoy(self._gateway_config.envoy)
         self._proxy = Proxy(self.application, client, binary, stop_with_agent=stop_with_agent)
         self.admin: Final = self._proxy.admin
         self.report_issuers: Final = self._proxy.issuers.report
@@ -87,17 +87,17 @@ class Gateway:
 
     async def open(self) -> None:
         """Starts Envoy and waits until it accepts connections. Raises StartError."""
-        edge, proxy = self._edge, self._proxy
-        reserve(proxy.reserved, edge.listen)
+        gateway_config, proxy = self._gateway_config, self._proxy
+        reserve(proxy.reserved, gateway_config.listen)
         certificate = self._watch_certificate()
         credentials = await self._open_credentials(certificate)
-        proxy.watch_access_log(edge.access_log)
+        proxy.watch_access_log(gateway_config.access_log)
         await proxy.get_identity()
 
         def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
             return bootstrap(
                 self.application,
-                edge,
+                gateway_config,
                 members=proxy.members.cluster(self.application.id),
                 admin=socket,
                 identity=identity,
@@ -107,15 +107,16 @@ class Gateway:
             )
 
         await proxy.start(
-            build_bootstrap, frozenset(format_address(each.ip, each.port) for each in edge.listen)
+            build_bootstrap,
+            frozenset(format_address(each.ip, each.port) for each in gateway_config.listen),
         )
         self.registered = await self._with_report()
         proxy.report_traffic()
         if proxy.members.has_login:
             proxy.spawn(self._keep_token_valid(), "token")
-        if edge.tcp_ports:
+        if gateway_config.tcp_ports:
             own = ServiceName(self.application.namespace, self.application.service)
-            proxy.spawn(allocate_ports(self._client, edge.tcp_ports, own), "ports")
+            proxy.spawn(allocate_ports(self._client, gateway_config.tcp_ports, own), "ports")
 
     async def _with_report(self) -> ServiceConfig:
         """Returns the service with the current report in its metadata."""
@@ -130,15 +131,15 @@ class Gateway:
         )
         return replace(self.application, metadata=metadata)
 
-    async def _update_report(self, change: UpdateRegistration) -> None:
+    async def _update_report(self, update_registration: UpdateRegistration) -> None:
         while True:
             await asyncio.sleep(CREDENTIALS_SCAN_S)
-            self._publish(change, await self._with_report())
+            self._publish(update_registration, await self._with_report())
 
-    def _publish(self, change: UpdateRegistration, service: ServiceConfig) -> None:
+    def _publish(self, update_registration: UpdateRegistration, service: ServiceConfig) -> None:
         if service != self.registered:
             self.registered = service
-            change(service)
+            update_registration(service)
 
     async def _keep_token_valid(self) -> None:
         """Keeps the gateway's token valid on all members.
@@ -152,10 +153,12 @@ class Gateway:
             is_good = await self._proxy.members.use_token()
 
     def _watch_certificate(self) -> Certificate | None:
-        if not self._edge.certificate:
+        if not self._gateway_config.certificate:
             return None
         try:
-            certificate = Certificate(self._edge.certificate, self._edge.key, self._proxy.directory)
+            certificate = Certificate(
+                self._gateway_config.certificate, self._gateway_config.key, self._proxy.directory
+            )
         except ConfigError as error:
             raise StartError(AgentExit.FAILED, f"--tls-cert: {error}") from None
         self._proxy.spawn(certificate.run(), "certificate")
@@ -164,7 +167,7 @@ class Gateway:
     async def _open_credentials(self, own: Certificate | None) -> str:
         """Starts the SDS server and returns its socket path, or an empty string if Envoy must read
         the files itself."""
-        directory = self._edge.credentials
+        directory = self._gateway_config.credentials
         if directory and not os.path.isdir(directory):  # noqa: ASYNC240 - it does nothing else yet
             raise StartError(AgentExit.FAILED, f"--credentials: {directory} is not a directory")
         try:
@@ -183,11 +186,11 @@ class Gateway:
         await self._credentials.open(socket)
         return str(socket)
 
-    async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
+    async def monitor(self, report: ReportState, update_registration: UpdateRegistration) -> None:
         """Monitors the gateway until it drains, reporting health and registration changes."""
         # `retry_identity` may publish an outdated report; the next scan corrects it.
-        self._proxy.retry_identity(self.registered, partial(self._publish, change))
-        self._proxy.spawn(self._update_report(change), "report")
+        self._proxy.retry_identity(self.registered, partial(self._publish, update_registration))
+        self._proxy.spawn(self._update_report(update_registration), "report")
         self._check = EnvoyCheck(self._proxy, self.application.service)
         await self._check.run(report)
 

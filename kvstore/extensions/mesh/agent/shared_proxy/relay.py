@@ -117,9 +117,9 @@ class Relay:
         write_lock = asyncio.Lock()
 
         async def forward_requests() -> None:
-            split = RequestSplitter(self._nodes, self._ports)
+            splitter = RequestSplitter(self._nodes, self._ports)
             while (request := await context.read()) is not grpc.aio.EOF:
-                for prefix, part in split.requests(request):
+                for prefix, part in splitter.requests(request):
                     with suppress(*CLOSED_CHANNEL):  # the stream's reader reports the error
                         await streams[prefix].write(part)
 

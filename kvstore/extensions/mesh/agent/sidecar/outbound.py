@@ -75,8 +75,8 @@ async def allocate_upstreams(
     """
     assert config.mesh is not None
     hosts: dict[str | ServiceName, list[Upstream]] = {}
-    for call in parse_upstreams(config.mesh.calls):
-        hosts.setdefault(call.service(config.namespace) or call.host, []).append(call)
+    for upstream in parse_upstreams(config.mesh.calls):
+        hosts.setdefault(upstream.service(config.namespace) or upstream.host, []).append(upstream)
     known = await cluster_addresses(
         client, (each for each in hosts if isinstance(each, ServiceName))
     )
@@ -129,7 +129,7 @@ async def _ports(
 
 
 def _allocate(
-    call: Upstream, ports: _Ports, address: str, reserved: ReservedAddresses
+    upstream: Upstream, ports: _Ports, address: str, reserved: ReservedAddresses
 ) -> UpstreamRoute:
     """Reserves a dedicated address in the service's network, and also binds the shared first
     address."""
@@ -142,15 +142,15 @@ def _allocate(
     else:
         raise StartError(
             AgentExit.FAILED,
-            f"--upstreams: no free address in the network of {address} for {call.host}",
+            f"--upstreams: no free address in the network of {address} for {upstream.host}",
         )
     outbound = []
     for number, at in zip(numbers, listened, strict=True):
         # DNS returns this address. Another user's sidecars may already hold it.
         also = (format_address(address, at),) if reserved.share(address, at) else ()
-        outbound.append(Outbound(call.host, number, (format_address(ip, at), *also)))
+        outbound.append(Outbound(upstream.host, number, (format_address(ip, at), *also)))
     named = dict(zip(ports.by_name, listened, strict=True))
-    return UpstreamRoute(tuple(outbound), UpstreamAddress(call.variable_prefix, ip, named))
+    return UpstreamRoute(tuple(outbound), UpstreamAddress(upstream.variable_prefix, ip, named))
 
 
 _NETWORKS: Final = 254 * 256

@@ -192,11 +192,11 @@ class Sidecar:
 
     # ---- monitoring ----------------------------------------------------------------------------
 
-    async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
+    async def monitor(self, report: ReportState, update_registration: UpdateRegistration) -> None:
         """Monitors the sidecar, reporting health and registration changes. Runs until canceled or
         Refused."""
         assert self._check is not None
-        self._proxy.retry_identity(self.registered, change)
+        self._proxy.retry_identity(self.registered, update_registration)
         await self._check.run(report)
 
     # ---- shutdown ------------------------------------------------------------------------------

@@ -35,10 +35,10 @@ _ETC: Final = Path("/etc")
 class DedicatedNetwork:
     """A dedicated network namespace. Must be closed, even if `open` fails."""
 
-    def __init__(self, config: ServiceConfig, own: NamespaceConfig, directory: Path) -> None:
+    def __init__(self, config: ServiceConfig, namespace: NamespaceConfig, directory: Path) -> None:
         """`directory` receives the rules and the /etc overrides."""
         self._config = config
-        self._own = own
+        self._namespace = namespace
         self._etc = directory / "etc"
         self._rules = directory / "rules.nft"
         self._network = NetworkNamespace()
@@ -59,7 +59,7 @@ class DedicatedNetwork:
         """Creates the namespace. Raises StartError."""
         del inbound  # only Envoy can reach the application
         self._write_files()
-        await self._network.open([*commands(self._own), ("nft", "-f", str(self._rules))])
+        await self._network.open([*commands(self._namespace), ("nft", "-f", str(self._rules))])
         await self._firewall.open()
         self._prober = NamespaceProber(self._network, self.command_prefix)
 
@@ -86,7 +86,7 @@ class DedicatedNetwork:
 
     def _write_files(self) -> None:
         """Writes the nftables rules and the /etc overrides."""
-        self._rules.write_text(rules(self._own))
+        self._rules.write_text(rules(self._namespace))
         self._etc.mkdir()
         try:
             host_config = (_ETC / "resolv.conf").read_text()

@@ -127,18 +127,18 @@ class Hosts:
             raise UnknownServiceError(name)
         return state.address
 
-    async def add_upstream(self, call: Upstream) -> UpstreamAddress:
+    async def add_upstream(self, upstream: Upstream) -> UpstreamAddress:
         """Assigns an address to a configured upstream before the application resolves it."""
-        host = parse_host(call.host, self._scope)
+        host = parse_host(upstream.host, self._scope)
         state = self._states.get(host) or self._add_state(host)
         await self._refresh(host, state)
-        if call.port:
+        if upstream.port:
             named = {port: name for name, port in state.ports.items()}
-            requested = {named.get(call.port, str(call.port)): call.port}
+            requested = {named.get(upstream.port, str(upstream.port)): upstream.port}
             await self._assign(host, state, requested | dict(state.ports))
         elif not state.ports:
             await self._assign(host, state, {"main": DEFAULT_PORT})
-        return UpstreamAddress(call.variable_prefix, state.address, state.ports)
+        return UpstreamAddress(upstream.variable_prefix, state.address, state.ports)
 
     def _add_state(self, host: Host) -> _HostState:
         """Adds a cache entry. If the cache is full, first evicts the names without an address."""

@@ -65,9 +65,9 @@ class Interception:
         network namespace."""
         self._config = config
         self._proxy = proxy
-        self._own = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
+        self._namespace = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
         self._network: DedicatedNetwork | SharedNetwork = (
-            DedicatedNetwork(config, self._own, proxy.directory)
+            DedicatedNetwork(config, self._namespace, proxy.directory)
             if has_process
             else SharedNetwork(proxy.directory, _name_servers())
         )
@@ -88,7 +88,7 @@ class Interception:
         redirected = {
             "listen": [format_address(ip, limits.LISTEN_PORT) for ip in _wildcard_addresses()],
             "virtual": [str(limits.VIRTUAL)],
-            "own": ["127.0.0.0/8", "::1", *self._own.addresses],
+            "own": ["127.0.0.0/8", "::1", *self._namespace.addresses],
             **self._network.node_metadata,
         }
         outbound = self._hosts.outbound
@@ -102,7 +102,7 @@ class Interception:
 
         `agent_ports` are the agent's own listeners. Raises StartError.
         """
-        if limits.LISTEN_PORT in self._own.ports:
+        if limits.LISTEN_PORT in self._namespace.ports:
             raise StartError(
                 AgentExit.USAGE,
                 f"--transparent: port {limits.LISTEN_PORT} is reserved for the sidecar",

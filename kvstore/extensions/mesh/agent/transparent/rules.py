@@ -60,18 +60,18 @@ class NamespaceConfig(NamedTuple):
         return [each for each in self.addresses if (":" in each) is (version == 6)]
 
 
-def commands(own: NamespaceConfig) -> list[Sequence[str]]:
+def commands(namespace: NamespaceConfig) -> list[Sequence[str]]:
     """Returns the commands that configure the namespace.
 
     An IPv6 route is added only if the host has one, because applications prefer IPv6 and would not
     fall back.
     """
     lines = ["ip link set lo up"]
-    lines += [f"ip address add {each}/32 dev lo" for each in own.of(4)]
-    lines += [f"ip -6 address add {each}/128 dev lo nodad" for each in own.of(6)]
-    lines.append(f"ip route add local 0.0.0.0/0 dev lo{_source(own.of(4))}")
-    if own.of(6):
-        lines.append(f"ip -6 route add local ::/0 dev lo{_source(own.of(6))}")
+    lines += [f"ip address add {each}/32 dev lo" for each in namespace.of(4)]
+    lines += [f"ip -6 address add {each}/128 dev lo nodad" for each in namespace.of(6)]
+    lines.append(f"ip route add local 0.0.0.0/0 dev lo{_source(namespace.of(4))}")
+    if namespace.of(6):
+        lines.append(f"ip -6 route add local ::/0 dev lo{_source(namespace.of(6))}")
     return [each.split() for each in lines]
 
 
@@ -79,12 +79,14 @@ def _source(addresses: Sequence[str]) -> str:
     return f" src {addresses[0]}" if addresses else ""
 
 
-def rules(own: NamespaceConfig) -> str:
+def rules(namespace: NamespaceConfig) -> str:
     """Returns the ruleset for `nft -f`."""
-    ipv4 = f"ip daddr {_set(('127.0.0.0/8', *own.of(4)))}"
-    ipv6 = f"ip6 daddr {_set(('::1', *own.of(6)))}"
-    ports = f"tcp dport {_set(own.ports)}"
-    names = "" if 53 in own.ports else f"meta l4proto {{ tcp, udp }} th dport 53 {_DNS_REDIRECT}"
+    ipv4 = f"ip daddr {_set(('127.0.0.0/8', *namespace.of(4)))}"
+    ipv6 = f"ip6 daddr {_set(('::1', *namespace.of(6)))}"
+    ports = f"tcp dport {_set(namespace.ports)}"
+    names = (
+        "" if 53 in namespace.ports else f"meta l4proto {{ tcp, udp }} th dport 53 {_DNS_REDIRECT}"
+    )
     return f"""\
 table inet kvstore {{
   chain prerouting {{

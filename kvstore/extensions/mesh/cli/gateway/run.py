@@ -242,7 +242,7 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         tcp_ports = _TCP_PORTS if options["is_open"] else ""
     ips = [each.ip for each in listen]
     listen_ip = "" if any(each in _ANY_ADDRESS for each in ips) else ips[0]
-    edge = GatewayConfig(
+    gateway_config = GatewayConfig(
         listen=listen,
         certificate=certificate,
         key=key,
@@ -271,7 +271,7 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         region=options["region"],
         metadata=_labels(options),
         drain_s=parse_flag("--drain", check_seconds, options["drain"]),
-        edge=edge,
+        edge=gateway_config,
     )
 
 
@@ -305,19 +305,19 @@ def _startup_message(config: ServiceConfig) -> Iterator[str]:
     from kvstore.extensions.mesh.agent.envoy.addresses import format_address
     from kvstore.extensions.mesh.agent.gateway.addresses import url
 
-    edge = config.edge
-    assert edge is not None
-    first = edge.listen[0]
+    gateway_config = config.edge
+    assert gateway_config is not None
+    first = gateway_config.listen[0]
     ip = config.address if first.ip in _ANY_ADDRESS else first.ip
-    host = f"SERVICE.lb.{edge.dns_zone}"
-    key_policy = "does not require an API key" if edge.is_open else "requires an API key"
+    host = f"SERVICE.lb.{gateway_config.dns_zone}"
+    key_policy = "does not require an API key" if gateway_config.is_open else "requires an API key"
     base_url = url(first, f"[{ip}]" if ":" in ip else ip)
     yield (
         f"The gateway is listening on {base_url} and {key_policy}. To send a request to a service:"
     )
     yield ""
     key = ""
-    if not edge.is_open:
+    if not gateway_config.is_open:
         yield "  kvstore gateway plan set gold --per-minute 1000"
         yield "  kvstore gateway key create alice --plan gold"
         key = " -H 'x-api-key: KEY'"

@@ -122,7 +122,7 @@ class _Chains:
         self._port = gateway_port
         self._policies = policies_of(context, gateway_port)
         _, self._key_servers = self._policies.tokens()
-        self._streams = TcpChainBuilder(context, gateway_port.name, gateway_port.called)
+        self._tcp_chains = TcpChainBuilder(context, gateway_port.name, gateway_port.called)
         self._certificates = ClientCertificates(context.push.policies)
         self._tables: dict[str, None] = {}
         self._taken: set[str] = set()
@@ -130,7 +130,7 @@ class _Chains:
     def dependencies(self) -> list[Reference]:
         """Returns the clusters and route configurations that the chains refer to."""
         clusters = [*self._key_servers] if self._tables else []
-        clusters += (*self._streams.clusters, *self._certificates.clusters)
+        clusters += (*self._tcp_chains.clusters, *self._certificates.clusters)
         return [
             *(Reference(ResourceType.CLUSTER, name) for name in clusters),
             *(Reference(ResourceType.ROUTES, name) for name in self._tables),
@@ -185,8 +185,8 @@ class _Chains:
         socket = downstream_tls(_OWN, own, _HTTP) if own.is_secure else None
         return [self._manager(self._port.name)], socket
 
-    def _decrypting(self, served: BoundServer) -> TransportSocket | None:
-        tls, client = served.server.tls, self._context.client
+    def _decrypting(self, bound: BoundServer) -> TransportSocket | None:
+        tls, client = bound.server.tls, self._context.client
         assert tls is not None
         if tls.mode is ServerTlsMode.ISTIO_MUTUAL:
             any_identity = allowed_identities((), *self._context.push.policies.domains)
@@ -194,34 +194,34 @@ class _Chains:
         assert client.gateway is not None
         addresses = (self._port.own, *client.gateway.listen)
         own = next((each for each in addresses if each and each.is_secure), None)
-        protocols = _HTTP if served.is_http else ()
-        namespace = served.gateway.name.namespace if client.secrets else ""
+        protocols = _HTTP if bound.is_http else ()
+        namespace = bound.gateway.name.namespace if client.secrets else ""
         return downstream_tls(
             tls, own, protocols, client.credentials, client.gateway.files, namespace
         )
 
     # ---- filters -------------------------------------------------------------------------------
 
-    def _hosts(self, served: BoundServer) -> list[str]:
-        return [host.name for host in served.server.hosts]
+    def _hosts(self, bound: BoundServer) -> list[str]:
+        return [host.name for host in bound.server.hosts]
 
-    def _filters_by_host(self, served: BoundServer) -> Iterator[tuple[list[str], list[Filter]]]:
+    def _filters_by_host(self, bound: BoundServer) -> Iterator[tuple[list[str], list[Filter]]]:
         """Yields a server's hosts with their network filters. A TCP server without a route yields
         nothing."""
-        if served.is_http:
-            yield self._hosts(served), [self._manager(self._port.table_of(served))]
+        if bound.is_http:
+            yield self._hosts(bound), [self._manager(self._port.table_of(bound))]
             return
-        for document, routes in services_of(self._context, served):
+        for document, routes in services_of(self._context, bound):
             if routes.tcp:
-                greets = sends_greeting(served.server.port_name, served.server.port)
+                greets = sends_greeting(bound.server.port_name, bound.server.port)
                 filters = self._connections(routes.tcp[0].route, is_server_first=greets)
                 self._certificates.add_to_proxy(document, filters[-1])
-                yield hosts_of(served.server, document), filters
+                yield hosts_of(bound.server, document), filters
 
-    def _passthrough(self, served: BoundServer) -> Iterator[FilterChain]:
+    def _passthrough(self, bound: BoundServer) -> Iterator[FilterChain]:
         """Builds the chains for TLS passthrough."""
-        hosts = self._hosts(served)
-        for _, routes in services_of(self._context, served):
+        hosts = self._hosts(bound)
+        for _, routes in services_of(self._context, bound):
             for route in routes.tls:
                 names = [name for match in route.match for name in match.sni_hosts]
                 overlapping = [
@@ -236,8 +236,8 @@ class _Chains:
     def _connections(self, targets: tuple[Target, ...], *, is_server_first: bool) -> list[Filter]:
         """Builds the filters that authorize TCP connections and forward them to these targets."""
         checks = self._policies.external_checks(sees_requests=False)
-        self._streams.clusters.update(dict.fromkeys(each.cluster for each in checks))
-        *before, proxy = self._streams.filters(targets)
+        self._tcp_chains.clusters.update(dict.fromkeys(each.cluster for each in checks))
+        *before, proxy = self._tcp_chains.filters(targets)
         return [
             *network_authz_filters(checks),
             *map(connection_rules, self._policies.rules(sees_requests=False)),

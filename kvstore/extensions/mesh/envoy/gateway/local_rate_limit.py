@@ -50,26 +50,26 @@ def rate_limit_filter() -> http.HttpFilter:
 
 
 def add_rate_limits(
-    route: Route, document: Document[VirtualService], notes: GatewayAnnotations
+    route: Route, document: Document[VirtualService], annotations: GatewayAnnotations
 ) -> None:
     """Adds rate limit actions to a route that requires no API key."""
-    for key, _ in _limits(notes):
-        name = {"descriptor_key": key, "descriptor_value": _owner(document, notes)}
+    for key, _ in _limits(annotations):
+        name = {"descriptor_key": key, "descriptor_value": _owner(document, annotations)}
         actions = [RateLimit.Action(generic_key=name)]
         if key == _EACH:
             actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
         route.route.rate_limits.add(actions=actions)
 
 
-def _limits(notes: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
-    if notes.limit:
-        yield _ALL, notes.limit
-    if notes.limit_by_address:
-        yield _EACH, notes.limit_by_address
+def _limits(annotations: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
+    if annotations.limit:
+        yield _ALL, annotations.limit
+    if annotations.limit_by_address:
+        yield _EACH, annotations.limit_by_address
 
 
-def _owner(document: Document[VirtualService], notes: GatewayAnnotations) -> str:
-    return notes.owner or document.key.decode()
+def _owner(document: Document[VirtualService], annotations: GatewayAnnotations) -> str:
+    return annotations.owner or document.key.decode()
 
 
 def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
@@ -85,11 +85,14 @@ def add_token_buckets(
     """Adds the token buckets of all resources to a route configuration."""
     # Envoy rejects duplicate descriptors.
     buckets = {
-        (key, _owner(document, notes)): rate
+        (key, _owner(document, annotations)): rate
         for document in documents
-        for notes in (document.spec.notes, *(route.notes for route in document.spec.http))
-        if notes
-        for key, rate in _limits(notes)
+        for annotations in (
+            document.spec.annotations,
+            *(route.annotations for route in document.spec.http),
+        )
+        if annotations
+        for key, rate in _limits(annotations)
     }
     if buckets:
         config = LocalRateLimit(

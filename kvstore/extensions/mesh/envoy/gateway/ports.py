@@ -90,11 +90,11 @@ class GatewayPort:
                 found.setdefault(self.table_of(each), []).append(each)
         return found
 
-    def table_of(self, served: BoundServer) -> str:
+    def table_of(self, bound: BoundServer) -> str:
         """Returns the name of a server's route configuration."""
-        if not served.decrypts:
+        if not bound.decrypts:
             return self.name
-        return f"{self.name}|{served.gateway.name}|{served.server.port_name}"
+        return f"{self.name}|{bound.gateway.name}|{bound.server.port_name}"
 
 
 def gateway_ports_of(policies: Policies, client: XdsClient) -> dict[str, GatewayPort]:

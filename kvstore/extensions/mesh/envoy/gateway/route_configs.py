@@ -141,19 +141,19 @@ class _Table:
             yield
         self._lead_to(routes)
 
-    def _redirect(self, served: BoundServer) -> None:
+    def _redirect(self, bound: BoundServer) -> None:
         """Adds the HTTPS redirect. Requests that a trusted proxy received over HTTPS are routed
         normally."""
-        port, is_default_port = _secure_port(served, self._settings)
+        port, is_default_port = _secure_port(bound, self._settings)
         redirects = to_https(port, is_default_port=is_default_port)
         if self._context.trusted_hops:
             for each in redirects:
                 each.match.headers.append(_IS_PLAINTEXT)
-            routes = GatewayRoutes(self._context, served.server.port)
-            for domain, entries in merged_routes(self._context, [served]).items():
+            routes = GatewayRoutes(self._context, bound.server.port)
+            for domain, entries in merged_routes(self._context, [bound]).items():
                 self._add(domain, [domain], [*redirects, *routes.of(entries)])
             self._lead_to(routes)
-        for host in served.server.hosts:
+        for host in bound.server.hosts:
             self._add(host.name, [host.name], redirects)
 
     def _lead_to(self, routes: GatewayRoutes) -> None:
@@ -306,9 +306,9 @@ _IS_WEB_CALL: Final = header_match(
 )
 
 
-def _secure_port(served: BoundServer, settings: GatewaySettings) -> tuple[int, bool]:
+def _secure_port(bound: BoundServer, settings: GatewaySettings) -> tuple[int, bool]:
     """Returns the actual HTTPS port of the same Gateway, and whether it is configured as 443."""
-    servers = served.gateway.spec.servers
+    servers = bound.gateway.spec.servers
     number = next((each.port for each in servers if each.protocol.is_encrypted), _HTTPS)
     own = [each.at.port for each in settings.listen if each.is_secure]
     is_taken = number in own or not own

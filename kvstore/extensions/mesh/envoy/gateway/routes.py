@@ -74,14 +74,14 @@ class GatewayRoutes:
         assert settings is not None
         self._is_open = settings.is_open
         self._context = context
-        self._maker = RouteBuilder(context, port)
+        self._builder = RouteBuilder(context, port)
         self._certificates = ClientCertificates(context.push.policies)
         self._closed: dict[Host, str] = {}
 
     @property
     def clusters(self) -> Iterable[str]:
         """The clusters that receive requests or mirrored requests."""
-        found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
+        found = (*self._builder.clusters, *self._builder.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
     def of(self, entries: Sequence[RouteEntry]) -> list[Route]:
@@ -94,15 +94,15 @@ class GatewayRoutes:
             if document.key == ended:
                 continue
             matches = route.match or (HttpMatch(),)
-            for match, built in zip(matches, self._maker.routes(route), strict=True):
+            for match, built in zip(matches, self._builder.routes(route), strict=True):
                 _match_claims(built, match)
                 self._certificates.add_to_route(document, built)
                 finished = [*self._finished(RouteEntry(document, route), built)]
-                notes = RouteEntry(document, route).notes
-                if notes.key_parameter or notes.key_header:
-                    parameter = notes.key_parameter or parameter
+                annotations = RouteEntry(document, route).annotations
+                if annotations.key_parameter or annotations.key_header:
+                    parameter = annotations.key_parameter or parameter
                     for each in finished:
-                        take_from_url(each, notes.key_parameter, notes.key_header)
+                        take_from_url(each, annotations.key_parameter, annotations.key_header)
                 if not is_catch_all(match):
                     found += finished
                     continue
@@ -132,8 +132,8 @@ class GatewayRoutes:
             yield _ambiguous(ambiguous_paths(()))
 
     def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
-        notes = entry.notes
-        if message := notes.maintenance or self._maintenance_message(entry.route):
+        annotations = entry.annotations
+        if message := annotations.maintenance or self._maintenance_message(entry.route):
             yield under_maintenance(built.match, message)
             return
         requires_key = entry.requires_key(self._is_open)
@@ -145,12 +145,12 @@ class GatewayRoutes:
             require_no_key(built)
         if built.HasField("route"):
             if not requires_key:
-                add_rate_limits(built, entry.document, notes)
+                add_rate_limits(built, entry.document, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
             yield _for_grpc(built)
-            if notes.body_bytes_max:
-                yield from _limits(built, notes.body_bytes_max)
+            if annotations.body_bytes_max:
+                yield from _limits(built, annotations.body_bytes_max)
         yield built
 
     def _maintenance_message(self, route: HttpRoute) -> str:
@@ -163,7 +163,7 @@ class GatewayRoutes:
         if host not in self._closed:
             policies, caller = self._context.push.policies, self._context.caller
             document = virtual_service_of(policies, host, caller).document
-            self._closed[host] = document.spec.notes.maintenance if document else ""
+            self._closed[host] = document.spec.annotations.maintenance if document else ""
         return self._closed[host]
 
 
@@ -213,9 +213,9 @@ class RouteEntry(NamedTuple):
     route: HttpRoute
 
     @property
-    def notes(self) -> GatewayAnnotations:
+    def annotations(self) -> GatewayAnnotations:
         """The annotations that apply to this route."""
-        return self.route.notes or self.document.spec.notes
+        return self.route.annotations or self.document.spec.annotations
 
     @property
     def paths(self) -> list[StringMatch]:
@@ -233,7 +233,7 @@ class RouteEntry(NamedTuple):
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
-        is_open = self.route.name in self.notes.open_routes or self.notes.is_open
+        is_open = self.route.name in self.annotations.open_routes or self.annotations.is_open
         return not (is_gateway_open if is_open is None else is_open)
 
 
@@ -243,9 +243,9 @@ def is_split(entries: Iterable[RouteEntry], is_gateway_open: bool) -> bool:
     checks = [
         (
             each.requires_key(is_gateway_open),
-            (each.notes.limit or each.notes.limit_by_address)
-            and (each.notes.owner or each.document.key),
-            each.notes.body_bytes_max,
+            (each.annotations.limit or each.annotations.limit_by_address)
+            and (each.annotations.owner or each.document.key),
+            each.annotations.body_bytes_max,
             [
                 (it.claims, it.without_claims)
                 for it in each.route.match
@@ -286,10 +286,10 @@ def _ordered(documents: list[list[RouteEntry]]) -> list[RouteEntry]:
 
 
 def services_of(
-    context: TranslationContext, served: BoundServer
+    context: TranslationContext, bound: BoundServer
 ) -> Iterator[tuple[Document[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, with their routes for it."""
-    for found in bound_to(context.push.policies, served.gateway, served.server, context.caller):
+    for found in bound_to(context.push.policies, bound.gateway, bound.server, context.caller):
         context.depend_on(found[0])
         yield found
 

@@ -76,7 +76,7 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
         assert (proxy.name, proxy.agent, proxy.revision) == (NODE, "envoy", member.node.revision)
         (blamed,) = proxy.refused
         assert blamed == ("cluster", CLUSTER, f"{CLUSTER}: no dice", ("DestinationRule shop/slow",))
-        assert {(each.kind, each.is_newest) for each in proxy.taken} == {
+        assert {(each.kind, each.is_newest) for each in proxy.resources} == {
             ("cluster", False), ("endpoints", True), ("listener", True), ("routes", True)
         }  # fmt: skip
         assert Proxy.of_packed(proxy.packed()) == proxy
