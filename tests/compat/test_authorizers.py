@@ -190,7 +190,7 @@ class ProxyUnderTest:
     def _translation(self, documents: str) -> Translation:
         reading = read(SETTINGS + documents, "documents.yaml", Scope("shop"))
         assert not reading.errors, "\n".join(map(str, reading.errors))
-        return Translation(Policies(reading.documents), self._services)
+        return Translation(Policies(reading.resources), self._services)
 
     def apply(self, *documents: str) -> None:
         self._discovery.publish(self._translation("".join(documents)))
@@ -357,7 +357,7 @@ def test_authorizer_with_sidecar_is_called_over_mutual_tls(
     def translation(provider: str, more: str = "") -> Translation:
         text = SETTINGS + MESH_WIDE_POLICIES.replace("PROVIDER", provider) + more
         reading = read(text, "f.yaml", Scope("shop"))
-        return Translation(Policies(reading.documents), found)
+        return Translation(Policies(reading.resources), found)
 
     discovery = XdsServer(translation("by-grpc"))
     envoys: list[Envoy] = []

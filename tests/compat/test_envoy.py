@@ -23,7 +23,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
@@ -177,10 +177,10 @@ class SidecarSetup:
             each.stop()
 
 
-def documents(text: str) -> list[AnyDocument]:
+def documents(text: str) -> list[AnyResource]:
     found = read(text, "envoy_documents.yaml", Scope("shop"))
     assert not found.errors, "\n".join(map(str, found.errors))
-    return list(found.documents)
+    return list(found.resources)
 
 
 @pytest.fixture(scope="module")
@@ -485,7 +485,7 @@ metadata: {name: deny-all}
 spec: {}
 """
 
-    def publish(*found: AnyDocument) -> None:
+    def publish(*found: AnyResource) -> None:
         env.discovery.publish(Translation(Policies(found), env.services))
         assert env.discovery.nacks == []
 

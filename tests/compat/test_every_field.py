@@ -16,7 +16,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import SCHEMA, read
-from kvstore.extensions.mesh.model import AnyDocument, Kind
+from kvstore.extensions.mesh.model import AnyResource, Kind
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.schema.fields import ListOf, MapOf, Message
@@ -37,7 +37,7 @@ HOSTS = (
 
 
 @pytest.fixture(scope="module")
-def documents(tmp_path_factory: pytest.TempPathFactory) -> list[AnyDocument]:
+def documents(tmp_path_factory: pytest.TempPathFactory) -> list[AnyResource]:
     folder = tmp_path_factory.mktemp("certificates")
     authority = CertificateAuthority(folder)
     issued = authority.issue()
@@ -52,17 +52,17 @@ def documents(tmp_path_factory: pytest.TempPathFactory) -> list[AnyDocument]:
 
 
 @pytest.fixture(scope="module")
-def gateway_api_resources() -> list[AnyDocument]:
+def gateway_api_resources() -> list[AnyResource]:
     text = (Path(__file__).parent / "every_gateway_api_field.yaml").read_text()
     for word, port in zip(("EDGE_TLS", "EDGE_TCP"), free_ports(2), strict=True):
         text = text.replace(word, str(port))
     return parse_resources(text)
 
 
-def parse_resources(text: str) -> list[AnyDocument]:
+def parse_resources(text: str) -> list[AnyResource]:
     found = read(text, "every_field.yaml", Scope("shop"))
     assert not found.errors, "\n".join(map(str, found.errors))
-    return list(found.documents)
+    return list(found.resources)
 
 
 def fields(message: Message, before: str = "") -> Iterator[str]:
@@ -93,7 +93,7 @@ def written(value: Any, path: str = "") -> Iterator[str]:
 
 @pytest.mark.parametrize("kind", Kind)
 def test_every_field_is_covered(
-    documents: list[AnyDocument], gateway_api_resources: list[AnyDocument], kind: Kind
+    documents: list[AnyResource], gateway_api_resources: list[AnyResource], kind: Kind
 ) -> None:
     """Some paths contain user-defined names, such as `headers.x-user.exact`."""
     covered = {
@@ -111,7 +111,7 @@ def test_every_field_is_covered(
     assert missing == []
 
 
-def test_sidecar_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
+def test_sidecar_accepts_every_field(documents: list[AnyResource], tmp_path: Path) -> None:
     port, proxy, *inbound = free_ports(5)
     discovery = XdsServer(Translation(Policies(documents), SHOP))
     node_metadata = {
@@ -138,7 +138,7 @@ def test_sidecar_accepts_every_field(documents: list[AnyDocument], tmp_path: Pat
         discovery.stop()
 
 
-def test_gateway_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
+def test_gateway_accepts_every_field(documents: list[AnyResource], tmp_path: Path) -> None:
     """Mesh-internal routes also apply to the gateway host names of their services."""
     plain, secure = free_ports(2)
     own = CertificateAuthority(tmp_path).issue()
@@ -171,7 +171,7 @@ def _server_names(listener: Any) -> Iterator[str]:
         yield from chain["filter_chain_match"]["server_names"]
 
 
-def test_grpc_client_accepts_every_field(documents: list[AnyDocument]) -> None:
+def test_grpc_client_accepts_every_field(documents: list[AnyResource]) -> None:
     discovery = XdsServer(Translation(Policies(documents), SHOP))
     caller = ProxylessClient(discovery.port)
     try:
@@ -184,7 +184,7 @@ def test_grpc_client_accepts_every_field(documents: list[AnyDocument]) -> None:
 
 
 def test_every_gateway_api_field_is_accepted(
-    gateway_api_resources: list[AnyDocument], tmp_path: Path
+    gateway_api_resources: list[AnyResource], tmp_path: Path
 ) -> None:
     translation = Translation(Policies(gateway_api_resources), SHOP)
     discovery = XdsServer(translation)

@@ -71,7 +71,7 @@ class MeshSetup:
     def translation(self, documents: Iterable[dict[str, Any]]) -> Translation:
         found = read(yaml.dump_all(documents), "documents.yaml", Scope("shop"))
         assert not found.errors, "\n".join(map(str, found.errors))
-        return Translation(Policies(found.documents), self.services)
+        return Translation(Policies(found.resources), self.services)
 
     def request(
         self, url: str = "/", *, guest: bool = False, port: int = 8080, **headers: str

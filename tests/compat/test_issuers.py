@@ -170,7 +170,7 @@ def test_key_rotation_and_revocation_with_malformed_rules_present(
     text = TOKENS.format(service="payment", first=issuer.name, second=issuer.name).replace(
         "  jwtRules:\n", "  jwtRules:\n" + lines.replace("PORT", str(issuer.server_port))
     )
-    documents = read(text, "tokens.yaml", Scope("shop")).documents
+    documents = read(text, "tokens.yaml", Scope("shop")).resources
     (port,) = free_ports(1)
     discovery = XdsServer(Translation(Policies(documents), SHOP))
     ports = {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{program.server_port}"}

@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
 from kvstore.model.instances import Instance
@@ -113,7 +113,7 @@ class Mesh:
         stack.callback(server.shutdown)
         return server.server_address[1]
 
-    def apply(self, *resources: AnyDocument) -> None:
+    def apply(self, *resources: AnyResource) -> None:
         self._discovery.publish(Translation(Policies(resources), self._services))
         assert self._discovery.nacks == []
         warming = "stats?filter=total_listeners_warming|warming_clusters"

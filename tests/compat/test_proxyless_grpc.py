@@ -114,7 +114,7 @@ class ProxylessSetup:
             Instance("shop", "twice", f"{name}-before", "127.0.0.1", {"grpc": shop.port})
             for name, shop in self.shops.items()
         ]  # fmt: skip
-        translation = Translation(Policies(found.documents), services(*instances))
+        translation = Translation(Policies(found.resources), services(*instances))
         self.discovery = XdsServer(translation)
         self.caller = ProxylessClient(self.discovery.port)
 
@@ -221,7 +221,7 @@ def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     found = read(SECURITY_POLICIES, "documents", Scope("shop"))
     guarded = Instance("shop", "guarded", "1", "127.0.0.1", {"main": port}, metadata=IN_MESH)
-    discovery = XdsServer(Translation(Policies(found.documents), services(guarded)))
+    discovery = XdsServer(Translation(Policies(found.resources), services(guarded)))
     workloads = {}
     for name in ("guarded", "order", "cart"):
         issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{name}"])
@@ -236,7 +236,7 @@ def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
         assert workloads["cart"].call("guarded") == ["PERMISSION_DENIED"]
         assert workloads["plaintext"].call("guarded") == ["UNAVAILABLE"]
         closed = read(SECURITY_POLICIES.replace("[order]", "[cart]"), "documents", Scope("shop"))
-        discovery.publish(Translation(Policies(closed.documents), services(guarded)))
+        discovery.publish(Translation(Policies(closed.resources), services(guarded)))
         # The client's connection is still open.
         until(
             lambda: workloads["order"].call("guarded") == ["PERMISSION_DENIED"],

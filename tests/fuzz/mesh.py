@@ -21,20 +21,20 @@ __all__ = ("TARGETS", "WORDS")
 def _feed_file(data: bytes) -> None:
     """Checks that accepted resources round-trip through storage and can be linted and explained."""
     found = read(data, "f")
-    for each in found.documents:
+    for each in found.resources:
         again = decode(each.key, encode(each))
         assert again == each, (again, each)
         assert diff(again, each) == ()
     for problem in found.problems:
         str(problem).encode()
-    for advice in check(found.documents, ()):
+    for advice in check(found.resources, ()):
         str(advice).encode()
-    world = PushContext(Policies(found.documents), SHOP)
-    for each in found.documents:
+    world = PushContext(Policies(found.resources), SHOP)
+    for each in found.resources:
         describe_subject(each).encode()
         for finding in explain(world, "payment", each.name.namespace, "order.shop").findings:
             finding.text.encode()
-    if found.errors or not found.documents:
+    if found.errors or not found.resources:
         raise RejectedError("invalid")
 
 
@@ -141,7 +141,7 @@ WORDS = (
     *(b"[" * 500, b"{a: " * 200, b'"\\ud800"', b"::1", b"{*}", b"{**}", b"\t", b"null", b"true"),
 )
 
-_STORED = tuple(encode(each) for text in _FILES[:1] for each in read(text, "f").documents)
+_STORED = tuple(encode(each) for text in _FILES[:1] for each in read(text, "f").resources)
 
 TARGETS = (
     Target(

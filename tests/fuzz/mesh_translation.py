@@ -31,9 +31,9 @@ def _feed_resources(data: bytes) -> None:
     from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 
     found = read(data, "f", Scope("shop"))
-    if found.errors or not found.documents:
+    if found.errors or not found.resources:
         raise RejectedError("invalid")
-    policies = Policies(found.documents)
+    policies = Policies(found.resources)
     translation = Translation(policies, SHOP)
     hosts = {
         *(host for each in policies.virtual_services for host in each.spec.hosts),

@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import Reference, Resource, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ServiceName
 
@@ -24,7 +24,7 @@ SUFFIX = ".svc.cluster.local"
 
 
 def render(
-    documents: Iterable[AnyDocument],
+    documents: Iterable[AnyResource],
     services: Mapping[ServiceName, Any],
     clients: Mapping[str, XdsClient],
     first: Mapping[str, Iterable[Reference]] | None = None,

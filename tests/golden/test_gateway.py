@@ -44,9 +44,9 @@ def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     documents, _, _ = before.partition(SEPARATOR)
     found = read(documents, path.name, Scope("shop"))
     assert not found.problems, "\n".join(map(str, found.problems))
-    node = gateways.gateway_metadata("0.0.0.0:8080", *([SECURE] if found.documents else []))
+    node = gateways.gateway_metadata("0.0.0.0:8080", *([SECURE] if found.resources else []))
     client = client_of_node("shop/gateway/1", {"kvstore": node | {"reads_reports": True}})
-    after = documents + SEPARATOR + render(found.documents, SHOP, {"gateway": client})
+    after = documents + SEPARATOR + render(found.resources, SHOP, {"gateway": client})
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return

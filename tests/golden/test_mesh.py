@@ -47,8 +47,8 @@ def test_sidecar_resources(path: Path) -> None:
     documents, _, _ = before.partition(SEPARATOR)
     found = read(documents, path.name, Scope("shop"))
     assert not found.errors, "\n".join(map(str, found.errors))
-    clients = CLIENTS if found.documents else {"order": ONE_CALL}
-    after = documents + SEPARATOR + render(found.documents, SHOP, clients)
+    clients = CLIENTS if found.resources else {"order": ONE_CALL}
+    after = documents + SEPARATOR + render(found.resources, SHOP, clients)
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return

@@ -11,7 +11,7 @@ from grpc import StatusCode
 
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
@@ -105,11 +105,11 @@ class Gateway:
         self.envoy = Envoy(directory, self.discovery, node, "shop/gateway/1", collector)
 
     def translation(self, documents: str) -> Translation:
-        found: tuple[AnyDocument, ...] = ()
+        found: tuple[AnyResource, ...] = ()
         if documents:
             reading = read(documents, "documents.yaml", Scope("shop"))
             assert not reading.errors, "\n".join(map(str, reading.errors))
-            found = reading.documents
+            found = reading.resources
         return Translation(Policies(found), self.services)
 
     def request(

@@ -118,7 +118,7 @@ def _versions(seed: int, text: str) -> Iterator[tuple[str, str]]:
     found = read(text, "manifest", Scope("shop"))
     assert not found.errors, found.errors
     # Resources that are applied together have the same age.
-    policies = Policies(replace(each, created=1) for each in _shuffled(seed, found.documents))
+    policies = Policies(replace(each, created=1) for each in _shuffled(seed, found.resources))
     translation = Translation(policies, services(*_shuffled(seed, INSTANCES)))
     declared = (*policies.virtual_services, *policies.service_entries)
     hosts = sorted(

@@ -9,11 +9,11 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from kvstore.extensions.mesh.diff import FieldChange, changes
-from kvstore.extensions.mesh.limits import DOCUMENTS_MAX
+from kvstore.extensions.mesh.limits import RESOURCES_MAX
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.lint.access import without_keys
 from kvstore.extensions.mesh.manifest_parser import Problem, duplicate_warning, encode, read
-from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument
+from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.workloads import ServiceView
 from kvstore.model.names import ValidationError
@@ -31,7 +31,7 @@ class ParsedResource(NamedTuple):
 
     source: str
     """The file name."""
-    document: AnyDocument
+    resource: AnyResource
     value: bytes
     """The value that will be stored."""
 
@@ -39,7 +39,7 @@ class ParsedResource(NamedTuple):
 class LoadResult(NamedTuple):
     """The result of parsing several manifests."""
 
-    documents: tuple[ParsedResource, ...]
+    resources: tuple[ParsedResource, ...]
     problems: tuple[Problem, ...]
 
     @property
@@ -56,33 +56,33 @@ def load(files: Iterable[Manifest], scope: Scope, *, are_new: bool = True) -> Lo
     for file in files:
         reading = read(file.content, file.name, scope)
         problems += reading.problems
-        for document in reading.documents:
-            if are_new and (unverifiable := list(without_keys(document))):
+        for resource in reading.resources:
+            if are_new and (unverifiable := list(without_keys(resource))):
                 problems += (
-                    Problem(file.name, each.line, each.field, each.text, document=str(document))
+                    Problem(file.name, each.line, each.field, each.text, resource=str(resource))
                     for each in unverifiable
                 )
                 continue
-            if document.kind in LATER_KINDS and (earlier := found.pop(document.key, None)):
-                problems += duplicate_warning(earlier.document, document, file.name)
-            text = _excess(document, found)
+            if resource.kind in LATER_KINDS and (earlier := found.pop(resource.key, None)):
+                problems += duplicate_warning(earlier.resource, resource, file.name)
+            text = _excess(resource, found)
             try:
-                value = b"" if text else encode(document)
+                value = b"" if text else encode(resource)
             except ValidationError as error:
                 text = str(error)
             if text:
-                line = document.lines.get("spec", 0)
-                problems.append(Problem(file.name, line, "", text, document=str(document)))
+                line = resource.lines.get("spec", 0)
+                problems.append(Problem(file.name, line, "", text, resource=str(resource)))
             else:
-                found[document.key] = ParsedResource(file.name, document, value)
+                found[resource.key] = ParsedResource(file.name, resource, value)
     return LoadResult(tuple(found.values()), tuple(problems))
 
 
-def _excess(document: AnyDocument, found: dict[bytes, ParsedResource]) -> str:
-    if other := found.get(document.key):
-        return f"{document} is also defined in {other.source}; remove one of the definitions"
-    if len(found) >= DOCUMENTS_MAX:
-        return f"too many resources (maximum {DOCUMENTS_MAX}); apply them in batches"
+def _excess(resource: AnyResource, found: dict[bytes, ParsedResource]) -> str:
+    if other := found.get(resource.key):
+        return f"{resource} is also defined in {other.source}; remove one of the definitions"
+    if len(found) >= RESOURCES_MAX:
+        return f"too many resources (maximum {RESOURCES_MAX}); apply them in batches"
     return ""
 
 
@@ -109,7 +109,7 @@ def step_of(parsed: ParsedResource, stored: bytes | None) -> ApplyStep:
         return ApplyStep(parsed, ApplyOutcome.CREATED)
     if stored == parsed.value:
         return ApplyStep(parsed, ApplyOutcome.UNCHANGED)
-    found = changes(_object(stored), parsed.document.written)
+    found = changes(_object(stored), parsed.resource.written)
     return ApplyStep(parsed, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
 
 
@@ -124,22 +124,22 @@ def _object(stored: bytes) -> dict[str, Any]:
 
 def warnings(
     applied: Sequence[ParsedResource],
-    active: Sequence[AnyDocument],
+    active: Sequence[AnyResource],
     services: Iterable[ServiceView],
     domain: str,
 ) -> list[Problem]:
     """Returns the lint warnings that the applied resources would have once active, in file
     order."""
-    sources = {each.document.key: each.source for each in applied}
+    sources = {each.resource.key: each.source for each in applied}
     created = {each.key: each.created for each in active if each.key in sources}
-    documents = [each for each in active if each.key not in sources]
+    resources = [each for each in active if each.key not in sources]
     for parsed in applied:
-        document = parsed.document
-        documents.append(replace(document, created=created.get(document.key, 0)))
+        resource = parsed.resource
+        resources.append(replace(resource, created=created.get(resource.key, 0)))
     order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
     found = [
-        Problem(source, each.line, each.field, each.text, True, str(each.document))
-        for each in check(documents, services, domain)
-        if (source := sources.get(each.document.key)) is not None
+        Problem(source, each.line, each.field, each.text, True, str(each.resource))
+        for each in check(resources, services, domain)
+        if (source := sources.get(each.resource.key)) is not None
     ]
     return sorted(found, key=lambda each: (order[each.source], each.line))

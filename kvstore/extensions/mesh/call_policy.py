@@ -63,7 +63,7 @@ class CallPolicy:
 def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> CallPolicy:
     """Returns a caller's policy for a service and port."""
     route = _route(policies, host, port, caller)
-    found = destination_rule_of(policies, host, caller).document
+    found = destination_rule_of(policies, host, caller).resource
     subset = route.route[0].destination.subset if len(route.route) == 1 else ""
     policy = traffic_policy_of(found.spec if found else None, subset, port)
     balancer = policy.load_balancer or LoadBalancer()
@@ -87,14 +87,14 @@ def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> Ca
 
 def _route(policies: Policies, host: Host, port: int, caller: Caller) -> HttpRoute:
     """Returns the catch-all route, or a default route to the host itself."""
-    document = virtual_service_of(policies, host, caller).document
-    routes = routes_for(document.spec, caller, port).http if document else ()
+    resource = virtual_service_of(policies, host, caller).resource
+    routes = routes_for(resource.spec, caller, port).http if resource else ()
     if routes and routes[-1].is_catch_all and routes[-1].route:
         return routes[-1]
     return HttpRoute(route=(Target(Destination(host)),), retries=policies.retries)
 
 
 def _labels(policies: Policies, destination: Destination, caller: Caller) -> Labels:
-    document = destination_rule_of(policies, destination.host, caller).document
-    subsets = document.spec.subsets if document else ()
+    resource = destination_rule_of(policies, destination.host, caller).resource
+    subsets = resource.spec.subsets if resource else ()
     return next((each.labels for each in subsets if each.name == destination.subset), {})

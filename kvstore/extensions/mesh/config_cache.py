@@ -15,8 +15,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.extensions.mesh.manifest_parser import decode
-from kvstore.extensions.mesh.model import AnyDocument
-from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, document_of_key
+from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
 
@@ -56,7 +56,7 @@ _FAIL_CLOSED: Final = {
 
 class _CacheEntry(NamedTuple):
     revision: int
-    document: AnyDocument | None
+    resource: AnyResource | None
     problem: str = ""
 
 
@@ -79,16 +79,16 @@ class ConfigCache:
 
     def _parse(self, key: bytes, stored: StoredResource) -> _CacheEntry:
         try:
-            document = decode(key, stored.value, stored.created, self._scope)
+            resource = decode(key, stored.value, stored.created, self._scope)
         except ValidationError as error:
             return _CacheEntry(stored.revision, self._fail_closed(key, stored), str(error))
-        return _CacheEntry(stored.revision, document)
+        return _CacheEntry(stored.revision, resource)
 
-    def _fail_closed(self, key: bytes, stored: StoredResource) -> AnyDocument | None:
+    def _fail_closed(self, key: bytes, stored: StoredResource) -> AnyResource | None:
         """Returns the fail-closed replacement for an invalid resource, or None if its kind has
         none."""
         try:
-            stem, name = document_of_key(key)
+            stem, name = resource_of_key(key)
         except ValidationError:
             return None
         if stem not in _FAIL_CLOSED:
@@ -107,6 +107,6 @@ class ConfigCache:
 
     def snapshot(self, revision: int) -> ConfigSnapshot:
         """Returns a snapshot of the cached resources."""
-        documents = (entry.document for entry in self._entries.values() if entry.document)
+        resources = (entry.resource for entry in self._entries.values() if entry.resource)
         problems = {key: entry.problem for key, entry in self._entries.items() if entry.problem}
-        return ConfigSnapshot(revision, Policies(documents, self._scope), problems)
+        return ConfigSnapshot(revision, Policies(resources, self._scope), problems)

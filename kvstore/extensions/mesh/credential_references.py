@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.gateway import Gateway, Server, ServerTlsMode
 from kvstore.extensions.mesh.gateway_api.values import KubernetesGateway, ListenerSet
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, credential_error
 from kvstore.extensions.mesh.gateway_selection import serves_listeners
-from kvstore.extensions.mesh.model import AnyDocument, Document
+from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.traffic import DestinationRule
 
@@ -21,7 +21,7 @@ _WITHOUT_CREDENTIALS: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MU
 class CredentialReference(NamedTuple):
     """A field that refers to a credential."""
 
-    document: AnyDocument
+    resource: AnyResource
     field: str
     credential: Credential
     gateways: tuple[RunningGateway, ...]
@@ -45,7 +45,7 @@ class CredentialReference(NamedTuple):
         return credential_error(self.gateways, self.credential)
 
 
-def server_field(gateway: Document[Gateway], server: Server) -> tuple[AnyDocument, str]:
+def server_field(gateway: MeshResource[Gateway], server: Server) -> tuple[AnyResource, str]:
     """Returns the resource and the field in which a user wrote a server or listener."""
     owner = gateway.parts[-1] if gateway.parts else gateway
     if isinstance(owner.spec, KubernetesGateway | ListenerSet):
@@ -56,7 +56,7 @@ def server_field(gateway: Document[Gateway], server: Server) -> tuple[AnyDocumen
 
 def listener_references(
     policies: Policies,
-    gateway: Document[Gateway],
+    gateway: MeshResource[Gateway],
     server: Server,
     running: Sequence[RunningGateway],
 ) -> Iterator[CredentialReference]:

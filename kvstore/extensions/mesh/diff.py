@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from difflib import SequenceMatcher
 from typing import Any, NamedTuple
 
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 
 
 class FieldChange(NamedTuple):
@@ -28,7 +28,7 @@ class FieldChange(NamedTuple):
         return f"~ {self.field}: {_format(self.before)} → {_format(self.after)}"
 
 
-def diff(before: AnyDocument | None, after: AnyDocument | None) -> tuple[FieldChange, ...]:
+def diff(before: AnyResource | None, after: AnyResource | None) -> tuple[FieldChange, ...]:
     """Returns the changes between two resources, ignoring field order. None means that the resource
     does not exist."""
     return changes(before.written if before else {}, after.written if after else {})

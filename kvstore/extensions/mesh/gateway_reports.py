@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS, Labels
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_selection import serves
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.workloads import ServiceView
 
 REPORT_KEY: Final = "kvstore/gateway-report"
@@ -132,7 +132,7 @@ def running_gateways(services: Iterable[ServiceView]) -> tuple[RunningGateway, .
 
 
 def serving(
-    gateways: Iterable[RunningGateway], name: DocumentName, selector: Labels
+    gateways: Iterable[RunningGateway], name: ResourceName, selector: Labels
 ) -> tuple[RunningGateway, ...]:
     """Returns the gateways that serve the Gateway API's Gateway of this name."""
     return tuple(each for each in gateways if serves(each.labels, name, selector))

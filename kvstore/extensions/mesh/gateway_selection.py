@@ -13,26 +13,26 @@ from typing import Final
 
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS, Labels, matches_labels
 from kvstore.extensions.mesh.gateway import Gateway
-from kvstore.extensions.mesh.model import Document
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.names import ResourceName
 
 DEDICATED_LABEL: Final = "kvstore/gateway"
 """The label of a dedicated process. Its value is the `namespace/name` of the Gateway."""
 
 
-def serves(labels: Labels, name: DocumentName, selector: Labels) -> bool:
+def serves(labels: Labels, name: ResourceName, selector: Labels) -> bool:
     """Whether a process with these labels serves the Gateway API's Gateway of this name."""
     return labels.get(DEDICATED_LABEL, str(name)) == str(name) and matches_labels(selector, labels)
 
 
-def serves_listeners(labels: Labels, gateway: Document[Gateway]) -> bool:
+def serves_listeners(labels: Labels, gateway: MeshResource[Gateway]) -> bool:
     """Like `serves`, for an Istio Gateway or a translated listener of the Gateway API."""
     if gateway.parts:
         return serves(labels, gateway.parts[0].name, gateway.spec.selector)
     return DEDICATED_LABEL not in labels and matches_labels(gateway.spec.selector, labels)
 
 
-def why_unserved(gateway: Document[Gateway], running: Sequence[Labels]) -> str:
+def why_unserved(gateway: MeshResource[Gateway], running: Sequence[Labels]) -> str:
     """Returns why no process with any of these labels serves a Gateway, or an empty string."""
     if any(serves_listeners(each, gateway) for each in running):
         return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-DOCUMENTS_MAX: Final = 2_000
+RESOURCES_MAX: Final = 2_000
 """Maximum number of resources in one file."""
 PROBLEMS_MAX: Final = 100
 """Maximum number of problems reported per file. Further ones mostly share a cause."""

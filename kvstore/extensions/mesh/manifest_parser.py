@@ -31,15 +31,15 @@ from kvstore.extensions.mesh.endpoint_slices import (
 from kvstore.extensions.mesh.gateway import GATEWAY, GatewayAnnotations
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.gateway_api.values import GROUP, KUBERNETES_NAMESPACE, Namespace, Route
-from kvstore.extensions.mesh.limits import DOCUMENTS_MAX, PROBLEMS_MAX
-from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument, Document, Kind, Remark
+from kvstore.extensions.mesh.limits import PROBLEMS_MAX, RESOURCES_MAX
+from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource, Kind, MeshResource, Remark
 from kvstore.extensions.mesh.names import (
     DEFAULT_SCOPE,
-    DocumentName,
+    ResourceName,
     Scope,
-    check_document_name,
-    document_of_key,
+    check_resource_name,
     host_of_service,
+    resource_of_key,
 )
 from kvstore.extensions.mesh.registry_entries import (
     KUBERNETES_SERVICE,
@@ -69,7 +69,7 @@ from kvstore.model.names import ServiceName, ValidationError, check_label
 
 FILE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of a manifest."""
-DOCUMENT_BYTES_MAX: Final = 512 * 1024
+RESOURCE_BYTES_MAX: Final = 512 * 1024
 """Maximum size of a stored resource."""
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
@@ -149,18 +149,18 @@ class Problem(NamedTuple):
     """A path such as `spec.http[0].timeout`, or empty for the whole resource."""
     text: str
     is_warning: bool = False
-    document: str = ""
+    resource: str = ""
     """The resource's title, such as `VirtualService shop/payment`, if it could be parsed."""
 
     def __str__(self) -> str:
-        at = f"{self.source}:{self.line}" if self.line else self.source or self.document
+        at = f"{self.source}:{self.line}" if self.line else self.source or self.resource
         return ": ".join(part for part in (at, self.field, self.text) if part)
 
 
 class ParseResult(NamedTuple):
     """The result of parsing a manifest."""
 
-    documents: tuple[AnyDocument, ...]
+    resources: tuple[AnyResource, ...]
     """The valid resources."""
     problems: tuple[Problem, ...]
     """Errors and warnings, in file order."""
@@ -179,11 +179,11 @@ def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Par
     if len(content) > FILE_BYTES_MAX:
         text = f"file is too large: {len(content)} bytes (maximum {FILE_BYTES_MAX})"
         return ParseResult((), (Problem(source, 0, "", text),))
-    documents: dict[bytes, AnyDocument] = {}
+    resources: dict[bytes, AnyResource] = {}
     problems: list[Problem] = []
     try:
         for node in _iter_resources(parse_yaml_stream(content, source)):
-            _read_into(node, source, scope, documents, problems)
+            _read_into(node, source, scope, resources, problems)
             if sum(not each.is_warning for each in problems) >= PROBLEMS_MAX:
                 break
     except DocumentError as error:
@@ -194,7 +194,7 @@ def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Par
             )
             problem = problem._replace(text=text)
         problems.append(problem)
-    return ParseResult(tuple(documents.values()), tuple(problems))
+    return ParseResult(tuple(resources.values()), tuple(problems))
 
 
 def _file_problem(error: DocumentError, source: str) -> Problem:
@@ -216,8 +216,8 @@ def _iter_resources(nodes: list[SourceNode]) -> Iterator[SourceNode]:
         inner = [each.as_root() for each in fields["items"].items()] if is_list else [node]
         for each in inner:
             count += 1
-            if count > DOCUMENTS_MAX:
-                raise each.error(f"file has more than {DOCUMENTS_MAX} resources; split it")
+            if count > RESOURCES_MAX:
+                raise each.error(f"file has more than {RESOURCES_MAX} resources; split it")
             yield each
 
 
@@ -225,22 +225,22 @@ def _read_into(
     node: SourceNode,
     source: str,
     scope: Scope,
-    documents: dict[bytes, AnyDocument],
+    resources: dict[bytes, AnyResource],
     problems: list[Problem],
 ) -> None:
     reader = Reader(scope)
-    document, title = _document(node, reader)
-    if document is not None and document.kind in LATER_KINDS:
-        problems += duplicate_warning(documents.get(document.key), document, source)
-        documents[document.key] = document
-    elif document is not None and document.key in documents:
+    resource, title = _resource(node, reader)
+    if resource is not None and resource.kind in LATER_KINDS:
+        problems += duplicate_warning(resources.get(resource.key), resource, source)
+        resources[resource.key] = resource
+    elif resource is not None and resource.key in resources:
         reader.problems.append(
             FieldProblem(
-                node.line, "", f"{document} is defined twice in this file", is_warning=False
+                node.line, "", f"{resource} is defined twice in this file", is_warning=False
             )
         )
-    elif document is not None:
-        documents[document.key] = document
+    elif resource is not None:
+        resources[resource.key] = resource
     problems.extend(
         Problem(source, each.line, each.field, each.text, each.is_warning, title)
         for each in reader.problems
@@ -248,7 +248,7 @@ def _read_into(
 
 
 def duplicate_warning(
-    earlier: AnyDocument | None, later: AnyDocument, source: str
+    earlier: AnyResource | None, later: AnyResource, source: str
 ) -> list[Problem]:
     """Returns a warning if a resource replaces a different one of the same name. Manifests often
     repeat their Namespace, so `LATER_KINDS` may occur twice; the last applies, as with kubectl."""
@@ -258,7 +258,7 @@ def duplicate_warning(
     return [Problem(source, 0, "", text, is_warning=True)]
 
 
-def _document(node: SourceNode, reader: Reader) -> tuple[AnyDocument | None, str]:
+def _resource(node: SourceNode, reader: Reader) -> tuple[AnyResource | None, str]:
     """Returns a resource and its title. The resource is None if it is invalid or skipped."""
     title = ""
     try:
@@ -276,7 +276,7 @@ def _document(node: SourceNode, reader: Reader) -> tuple[AnyDocument | None, str
                 .pairs()["name"]
                 .read(lambda it: check_label(it.text(), "namespace"))
             )
-            name = DocumentName(own, own)
+            name = ResourceName(own, own)
             del metadata["namespace"]
         title = f"{kind} {name}"
         reader.scope = reader.scope._replace(namespace=name.namespace)
@@ -300,12 +300,12 @@ def _spec(node: SourceNode, fields: Mapping[str, SourceNode]) -> SourceNode:
 
 def _build_resource(
     kind: Kind,
-    name: DocumentName,
+    name: ResourceName,
     metadata: dict[str, Any],
     annotations: GatewayAnnotations,
     spec: SourceNode,
     reader: Reader,
-) -> AnyDocument:
+) -> AnyResource:
     reader.root = SCHEMA[kind]
     value, written = reader.read(SCHEMA[kind], spec)
     if isinstance(value, KubernetesService):
@@ -323,7 +323,7 @@ def _build_resource(
     if isinstance(value, VirtualService | Route):
         value = replace(value, annotations=annotations)
     group = _GROUPS.get(kind, _ISTIO)
-    return Document(
+    return MeshResource(
         kind,
         name,
         value,
@@ -384,13 +384,13 @@ def _is_mesh_group(group: str) -> bool:
 
 def _metadata(
     node: SourceNode, fields: Mapping[str, SourceNode], scope: Scope
-) -> tuple[DocumentName, dict[str, Any]]:
+) -> tuple[ResourceName, dict[str, Any]]:
     if "metadata" not in fields or not fields["metadata"].is_mapping:
         raise node.error("metadata with a name is required")
     entries = {name: each for name, each in fields["metadata"].pairs().items() if not each.is_empty}
     if "name" not in entries:
         raise fields["metadata"].error("name is required")
-    name = entries.pop("name").read(lambda each: check_document_name(each.text()))
+    name = entries.pop("name").read(lambda each: check_resource_name(each.text()))
     namespace = scope.namespace
     if "namespace" in entries:
         namespace = entries.pop("namespace").read(
@@ -405,52 +405,52 @@ def _metadata(
         raise entries[unknown].error(
             "unknown field; valid fields: name, namespace, labels, annotations"
         )
-    return DocumentName(namespace, name), metadata
+    return ResourceName(namespace, name), metadata
 
 
 # ---- storage ------------------------------------------------------------------------------------
 
 
-def encode(document: AnyDocument) -> bytes:
+def encode(resource: AnyResource) -> bytes:
     """Serializes a resource for the store. Raises `ValidationError` if it is too large."""
-    value = json.dumps(document.written, ensure_ascii=False, separators=(",", ":")).encode()
-    if len(value) > DOCUMENT_BYTES_MAX:
+    value = json.dumps(resource.written, ensure_ascii=False, separators=(",", ":")).encode()
+    if len(value) > RESOURCE_BYTES_MAX:
         raise ValidationError(
-            f"{document} is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX}); split it"
+            f"{resource} is too large: {len(value)} bytes (maximum {RESOURCE_BYTES_MAX}); split it"
         )
     return value
 
 
-def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyDocument:
+def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyResource:
     """Parses the resource stored under a key. Raises `ValidationError` if the value is not a valid
     resource.
 
     This takes about a millisecond, so callers should decode large sets in batches.
     """
-    kind, name = document_of_key(key)
-    if len(value) > DOCUMENT_BYTES_MAX:
+    kind, name = resource_of_key(key)
+    if len(value) > RESOURCE_BYTES_MAX:
         raise ValidationError(
-            f"value is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX})"
+            f"value is too large: {len(value)} bytes (maximum {RESOURCE_BYTES_MAX})"
         )
     try:
         node = node_from_json(json.loads(value), "")
     except (ValueError, RecursionError) as error:
         raise ValidationError(f"value is not JSON: {error}") from None
     reader = Reader(scope._replace(namespace=name.namespace))
-    document, _ = _document(node, reader)
-    if document is None:
+    resource, _ = _resource(node, reader)
+    if resource is None:
         # Without an error there is a warning that the kind is not a mesh resource.
         problem = min(reader.problems, key=lambda each: each.is_warning)
         raise ValidationError(f"{problem.field}: {problem.text}" if problem.field else problem.text)
-    if (document.kind.lower(), document.name) != (kind, name):
-        raise ValidationError(f"value is {document}, which does not match its key")
-    return replace(document, created=created)
+    if (resource.kind.lower(), resource.name) != (kind, name):
+        raise ValidationError(f"value is {resource}, which does not match its key")
+    return replace(resource, created=created)
 
 
-def reread(document: AnyDocument, scope: Scope) -> AnyDocument:
+def reread(resource: AnyResource, scope: Scope) -> AnyResource:
     """Parses a resource again in another scope, where its host names may resolve differently."""
-    reader = Reader(scope._replace(namespace=document.name.namespace))
-    found, _ = _document(node_from_json(dict(document.written), ""), reader)
+    reader = Reader(scope._replace(namespace=resource.name.namespace))
+    found, _ = _resource(node_from_json(dict(resource.written), ""), reader)
     if found is None:
-        return document
-    return replace(found, created=document.created, remarks=document.remarks, lines=document.lines)
+        return resource
+    return replace(found, created=resource.created, remarks=resource.remarks, lines=resource.lines)

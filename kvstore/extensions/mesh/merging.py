@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from kvstore.extensions.mesh.common_types import Match, StringMatch, is_visible
-from kvstore.extensions.mesh.model import Document, Remark
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import MeshResource, Remark
+from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.routing import (
     DEFAULT_RETRIES,
     Headers,
@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
 
 
 def with_delegates(
-    root: Document[VirtualService], others: Mapping[DocumentName, Document[VirtualService]]
+    root: MeshResource[VirtualService], others: Mapping[ResourceName, MeshResource[VirtualService]]
 ) -> tuple[VirtualService, list[Remark]]:
     """Inlines the routes of a VirtualService's delegates. Also returns warnings about them."""
     if not any(route.delegate for route in root.spec.http):
@@ -49,7 +49,9 @@ def with_delegates(
 
 
 def _delegate_error(
-    root: Document[VirtualService], name: DocumentName, other: Document[VirtualService] | None
+    root: MeshResource[VirtualService],
+    name: ResourceName,
+    other: MeshResource[VirtualService] | None,
 ) -> str:
     if other is None:
         return f"VirtualService {name} does not exist, so requests get a 404"
@@ -61,7 +63,7 @@ def _delegate_error(
 
 
 def _merge_route(
-    root: HttpRoute, inner: HttpRoute, gateways: tuple[DocumentName, ...]
+    root: HttpRoute, inner: HttpRoute, gateways: tuple[ResourceName, ...]
 ) -> HttpRoute | None:
     """Merges a root route with a delegate's route, whose settings take precedence. Returns None if
     no request can match both. `gateways` are those of the root VirtualService."""
@@ -89,7 +91,7 @@ def _merge_route(
 
 
 def _intersect(
-    root: HttpMatch, inner: HttpMatch, gateways: tuple[DocumentName, ...]
+    root: HttpMatch, inner: HttpMatch, gateways: tuple[ResourceName, ...]
 ) -> HttpMatch | None:
     """Returns the intersection of two matches, or None if it is empty."""
     uri = inner.uri or root.uri

@@ -1,6 +1,6 @@
 """The model of mesh resources, shared by the rest of the package.
 
-A `Document` is a parsed and validated resource. Its `spec` is one of these types:
+A `MeshResource` is a parsed and validated resource. Its `spec` is one of these types:
 
 | kind | spec | applied at | module |
 |---|---|---|---|
@@ -55,7 +55,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
     ReferenceGrant,
     Route,
 )
-from kvstore.extensions.mesh.names import DocumentName, document_key
+from kvstore.extensions.mesh.names import ResourceName, resource_key
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.extensions.mesh.routing import VirtualService
 from kvstore.extensions.mesh.settings import MeshSettings
@@ -134,11 +134,11 @@ _UNSTORED: Final = 2**63
 
 
 @dataclass(frozen=True, slots=True)
-class Document(Generic[SpecT]):
+class MeshResource(Generic[SpecT]):
     """A parsed and validated resource."""
 
     kind: Kind
-    name: DocumentName
+    name: ResourceName
     spec: SpecT
     written: Mapping[str, Any]
     """The stored form: JSON types with Istio's field names."""
@@ -152,13 +152,13 @@ class Document(Generic[SpecT]):
     """Warnings about valid but probably unintended values."""
     lines: Mapping[str, int] = field(default_factory=dict, compare=False)
     """Line numbers by field path. Empty if the resource was read from the store."""
-    parts: tuple[Document[Any], ...] = field(default=(), compare=False)
+    parts: tuple[MeshResource[Any], ...] = field(default=(), compare=False)
     """The source resources, if this one was generated."""
 
     @property
     def key(self) -> bytes:
         """The key under which it is stored."""
-        return document_key(self.kind, self.name)
+        return resource_key(self.kind, self.name)
 
     @property
     def age(self) -> tuple[int, str, str]:
@@ -169,20 +169,20 @@ class Document(Generic[SpecT]):
         return ", ".join(map(str, self.parts)) or f"{self.kind} {self.name}"
 
 
-AnyDocument: TypeAlias = Document[Spec]
+AnyResource: TypeAlias = MeshResource[Spec]
 
 
-def qualified_name(document: AnyDocument, other: AnyDocument) -> str:
+def qualified_name(resource: AnyResource, other: AnyResource) -> str:
     """Returns a resource's name, including its kind if `other` may be of another kind."""
-    return str(document if document.parts or other.parts else document.name)
+    return str(resource if resource.parts or other.parts else resource.name)
 
 
-def by_age(documents: Iterable[Document[SpecT]]) -> list[Document[SpecT]]:
+def by_age(resources: Iterable[MeshResource[SpecT]]) -> list[MeshResource[SpecT]]:
     """Returns the resources sorted oldest first."""
-    return sorted(documents, key=lambda document: document.age)
+    return sorted(resources, key=lambda resource: resource.age)
 
 
-def of_kind(documents: Iterable[AnyDocument], spec: type[SpecT]) -> list[Document[SpecT]]:
+def of_kind(resources: Iterable[AnyResource], spec: type[SpecT]) -> list[MeshResource[SpecT]]:
     """Returns the resources whose spec has the given type, such as `VirtualService`."""
-    found: list[Any] = [each for each in documents if isinstance(each.spec, spec)]
+    found: list[Any] = [each for each in resources if isinstance(each.spec, spec)]
     return found

@@ -28,20 +28,20 @@ __all__ = (
     "MESH",
     "MESH_PREFIX",
     "ROOT_NAMESPACE",
-    "DocumentName",
+    "ResourceName",
     "Host",
     "Scope",
-    "check_document_name",
+    "check_resource_name",
     "covers",
-    "document_key",
-    "document_of_key",
+    "resource_key",
+    "resource_of_key",
     "host_of_service",
     "identity_of",
     "normalized_host",
     "parse_host",
 )
 
-DOCUMENT_NAME_CHARS_MAX: Final = 253
+RESOURCE_NAME_CHARS_MAX: Final = 253
 HOST_CACHE_SIZE: Final = 65_536
 """Number of parsed host names to cache, at about 300 bytes each."""
 
@@ -50,7 +50,7 @@ DOMAIN: Final = "cluster.local"
 ROOT_NAMESPACE: Final = "istio-system"
 """Resources without a selector in this namespace apply to the whole mesh."""
 
-_DOCUMENT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
+_RESOURCE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _WILD = re.compile(r"\*[a-z0-9-]{0,62}")
 
@@ -73,7 +73,7 @@ class Host(NamedTuple):
         return f"{self.service.service}.{self.service.namespace}" if self.service else self.name
 
 
-class DocumentName(NamedTuple):
+class ResourceName(NamedTuple):
     """The namespace and name of a resource."""
 
     namespace: str
@@ -83,7 +83,7 @@ class DocumentName(NamedTuple):
         return f"{self.namespace}/{self.name}"
 
 
-MESH: Final = DocumentName("", "mesh")
+MESH: Final = ResourceName("", "mesh")
 """The reserved gateway name for all mesh clients, with or without a sidecar."""
 
 
@@ -184,13 +184,13 @@ def covers(pattern: str, name: str) -> bool:
     return name.endswith(pattern[1:]) and (name != pattern[1:] or pattern == "*")
 
 
-def check_document_name(name: str) -> str:
+def check_resource_name(name: str) -> str:
     """Validates and returns a resource name. Raises `ValidationError`."""
-    if len(name) > DOCUMENT_NAME_CHARS_MAX:
+    if len(name) > RESOURCE_NAME_CHARS_MAX:
         raise ValidationError(
-            f"name is too long: {len(name)} characters (maximum {DOCUMENT_NAME_CHARS_MAX})"
+            f"name is too long: {len(name)} characters (maximum {RESOURCE_NAME_CHARS_MAX})"
         )
-    if not _DOCUMENT_NAME.fullmatch(name):
+    if not _RESOURCE_NAME.fullmatch(name):
         raise ValidationError(
             f"invalid name {name!r:.100}: use lowercase letters, digits, hyphens and dots, and "
             "start and end with a letter or digit"
@@ -198,12 +198,12 @@ def check_document_name(name: str) -> str:
     return name
 
 
-def document_key(kind: str, name: DocumentName) -> bytes:
+def resource_key(kind: str, name: ResourceName) -> bytes:
     """Returns the key under which a resource is stored."""
     return MESH_PREFIX + f"{kind.lower()}/{name.namespace}/{name.name}".encode()
 
 
-def document_of_key(key: bytes) -> tuple[str, DocumentName]:
+def resource_of_key(key: bytes) -> tuple[str, ResourceName]:
     """Returns the lowercase kind and the name in a key. Raises `ValidationError`."""
     try:
         parts = key.removeprefix(MESH_PREFIX).decode().split("/")
@@ -213,4 +213,4 @@ def document_of_key(key: bytes) -> tuple[str, DocumentName]:
         raise ValidationError(f"invalid key {key!r:.200}: expected <kind>/<namespace>/<name>")
     kind, namespace, name = parts
     check_label(namespace, "namespace")
-    return kind, DocumentName(namespace, check_document_name(name))
+    return kind, ResourceName(namespace, check_resource_name(name))

@@ -34,8 +34,8 @@ from kvstore.extensions.mesh.gateway_api.backend_tls import client_certificates_
 from kvstore.extensions.mesh.gateway_api.targeting import target_gateways
 from kvstore.extensions.mesh.manifest_parser import reread
 from kvstore.extensions.mesh.merging import with_delegates
-from kvstore.extensions.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
-from kvstore.extensions.mesh.names import DEFAULT_SCOPE, MESH, DocumentName, Scope, covers
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, Remark, SpecT, by_age, of_kind
+from kvstore.extensions.mesh.names import DEFAULT_SCOPE, MESH, ResourceName, Scope, covers
 from kvstore.extensions.mesh.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -56,14 +56,14 @@ class Caller(NamedTuple):
 
     namespace: str
     labels: Labels
-    gateway: DocumentName = MESH
+    gateway: ResourceName = MESH
     """For a gateway, the Gateway resource whose routes are requested."""
 
 
 class Hidden(NamedTuple):
     """A resource for the same target that does not apply."""
 
-    document: AnyDocument
+    resource: AnyResource
     why: str
     """The reason, as a predicate: `is hidden by shop/a, which is older`."""
 
@@ -71,7 +71,7 @@ class Hidden(NamedTuple):
 class Choice(NamedTuple, Generic[SpecT]):
     """The resource that applies, and those that do not."""
 
-    document: Document[SpecT] | None
+    resource: MeshResource[SpecT] | None
     """None if no resource applies and the defaults are used."""
     hidden: tuple[Hidden, ...] = ()
 
@@ -79,17 +79,17 @@ class Choice(NamedTuple, Generic[SpecT]):
 class HostIndex(Generic[SpecT]):
     """An index of resources by host."""
 
-    def __init__(self, pairs: Iterable[tuple[str, Document[SpecT]]]) -> None:
-        by_name: dict[str, list[Document[SpecT]]] = defaultdict(list)
-        for host, document in pairs:
-            by_name[host].append(document)
+    def __init__(self, pairs: Iterable[tuple[str, MeshResource[SpecT]]]) -> None:
+        by_name: dict[str, list[MeshResource[SpecT]]] = defaultdict(list)
+        for host, resource in pairs:
+            by_name[host].append(resource)
         self._by_name = dict(by_name)
         self._partial_wildcards = [
             name for name in by_name if name[:1] == "*" and name[1:2] not in ("", ".")
         ]
         """Patterns such as `*-eu.example.com`, which cannot be looked up by domain suffix."""
 
-    def of(self, host: str) -> list[tuple[str, Document[SpecT]]]:
+    def of(self, host: str) -> list[tuple[str, MeshResource[SpecT]]]:
         """Returns the resources for a host, each with the name that matched. Exact names come
         first, then the longest patterns, then older resources."""
         if not self._by_name:
@@ -98,18 +98,18 @@ class HostIndex(Generic[SpecT]):
         names.update("*" + host[at:] for at, letter in enumerate(host) if letter == "." and at)
         found = [name for name in names if name in self._by_name]
         found.sort(key=lambda name: (name != host, -len(name)))
-        return [(name, document) for name in found for document in self._by_name[name]]
+        return [(name, resource) for name in found for resource in self._by_name[name]]
 
 
 class SelectorIndex(Generic[SelectorT]):
     """An index of resources by selector label."""
 
-    def __init__(self, documents: Sequence[Document[SelectorT]]) -> None:
-        self._documents: Sequence[Document[SelectorT]] = documents
+    def __init__(self, resources: Sequence[MeshResource[SelectorT]]) -> None:
+        self._resources: Sequence[MeshResource[SelectorT]] = resources
         self._by_label: dict[tuple[str, str] | None, list[int]] = {}
-        for at, document in enumerate(documents):
+        for at, resource in enumerate(resources):
             # An instance must have every label of a selector, so indexing one is enough.
-            selector = document.spec.selector
+            selector = resource.spec.selector
             label = (
                 ("app", selector["app"])
                 if "app" in selector
@@ -117,15 +117,15 @@ class SelectorIndex(Generic[SelectorT]):
             )
             self._by_label.setdefault(label, []).append(at)
 
-    def of(self, labels: Labels) -> list[Document[SelectorT]]:
+    def of(self, labels: Labels) -> list[MeshResource[SelectorT]]:
         """Returns the resources in all namespaces whose selectors match these labels, oldest
         first."""
-        if not self._documents:
+        if not self._resources:
             return []
         positions = (
             at for it in (None, *matchable_labels(labels)) for at in self._by_label.get(it, ())
         )
-        found = (self._documents[at] for at in sorted(positions))
+        found = (self._resources[at] for at in sorted(positions))
         return [each for each in found if matches_labels(each.spec.selector, labels)]
 
 
@@ -134,7 +134,7 @@ class Policies:
 
     def __init__(
         self,
-        documents: Iterable[AnyDocument],
+        resources: Iterable[AnyResource],
         scope: Scope = DEFAULT_SCOPE,
         mtls_versions: Sequence[Policies] = (),
     ) -> None:
@@ -143,19 +143,19 @@ class Policies:
         must accept. The newest is last."""
         # Resources of different kinds can have the same name and age. All members must still
         # agree on their order.
-        by_kind = sorted(documents, key=lambda document: document.kind)
+        by_kind = sorted(resources, key=lambda resource: resource.kind)
         found = _resolve_ambiguous_hosts(by_age(by_kind), scope)
         self.domain: Final = scope.domain
-        self.settings_document: Final = next(iter(of_kind(found, MeshSettings)), None)
+        self.settings_resource: Final = next(iter(of_kind(found, MeshSettings)), None)
         """The resource with the mesh-wide settings, or None if there is none."""
         self.settings: Final = (
-            self.settings_document.spec if self.settings_document else NO_SETTINGS
+            self.settings_resource.spec if self.settings_resource else NO_SETTINGS
         )
         self.retries: Final = self.settings.default_http_retry_policy or DEFAULT_RETRIES
         """The default retry policy."""
         self.domains: Final = tuple(dict.fromkeys((scope.domain, *self.settings.domain_aliases)))
         """The mesh's trust domain, followed by its aliases."""
-        self.documents: Final = found
+        self.resources: Final = found
         """All resources as stored."""
         self.gateway_api: Final = translated(found)
         """The Gateway API resources translated into the Istio model."""
@@ -170,13 +170,13 @@ class Policies:
         at_gateways = with_retries([*self.gateway_api.at_gateways], retries)
         self.virtual_services: Final = by_age((*inside, *at_gateways))
         """Sorted oldest first, like all lists here. Delegate routes are inlined."""
-        self.notes: Final[list[tuple[AnyDocument, Remark]]] = [
+        self.notes: Final[list[tuple[AnyResource, Remark]]] = [
             (each, remark) for each, _, remarks in merged for remark in remarks
         ]
         """Warnings about delegation."""
         self.destination_rules: Final = of_kind(found, DestinationRule)
         self.service_entries: Final = of_kind(found, ServiceEntry)
-        self.entries_by_address: Final[dict[str, list[Document[ServiceEntry]]]] = {}
+        self.entries_by_address: Final[dict[str, list[MeshResource[ServiceEntry]]]] = {}
         """ServiceEntries by an address that maps to their endpoints. With resolution NONE, the
         address is the endpoint itself and is not indexed."""
         for entry in self.service_entries:
@@ -184,7 +184,9 @@ class Policies:
                 for address in entry.spec.addresses:
                     self.entries_by_address.setdefault(address, []).append(entry)
         self.workload_entries: Final = of_kind(found, Endpoint)
-        self.workload_entries_by_app: Final[dict[tuple[str, str], list[Document[Endpoint]]]] = {}
+        self.workload_entries_by_app: Final[
+            dict[tuple[str, str], list[MeshResource[Endpoint]]]
+        ] = {}
         """By namespace and `app` label. An empty label lists all in the namespace."""
         for workload in self.workload_entries:
             for app in {"", workload.spec.labels.get("app", "")}:
@@ -194,10 +196,10 @@ class Policies:
         self.kubernetes_by_host: Final = {
             each.spec.host.name: each for each in self.kubernetes_services
         }
-        self.endpoint_slices: Final[dict[DocumentName, list[Document[EndpointSlice]]]] = {}
+        self.endpoint_slices: Final[dict[ResourceName, list[MeshResource[EndpointSlice]]]] = {}
         """By the name of their Service."""
         for part in of_kind(found, EndpointSlice):
-            owner = DocumentName(part.name.namespace, part.spec.service)
+            owner = ResourceName(part.name.namespace, part.spec.service)
             self.endpoint_slices.setdefault(owner, []).append(part)
         self.peer_authentications: Final = of_kind(found, PeerAuthentication)
         self.disables_mutual_tls: Final = any(
@@ -220,7 +222,7 @@ class Policies:
         self.routes_by_host: Final = HostIndex(
             (host.name, each) for each in inside for host in each.spec.hosts
         )
-        self.routes_by_gateway: Final[dict[DocumentName, list[Document[VirtualService]]]] = {}
+        self.routes_by_gateway: Final[dict[ResourceName, list[MeshResource[VirtualService]]]] = {}
         for each in self.virtual_services:
             for name in each.spec.all_gateways():
                 self.routes_by_gateway.setdefault(name, []).append(each)
@@ -232,17 +234,17 @@ class Policies:
         )
 
 
-def _resolve_ambiguous_hosts(documents: list[AnyDocument], scope: Scope) -> list[AnyDocument]:
+def _resolve_ambiguous_hosts(resources: list[AnyResource], scope: Scope) -> list[AnyResource]:
     """Reparses resources in which a host such as `httpbin.org` was read as a service although a
     ServiceEntry declares it."""
     foreign = frozenset(
         host.name
-        for each in of_kind(documents, ServiceEntry)
+        for each in of_kind(resources, ServiceEntry)
         for host in each.spec.hosts
         if host.name.count(".") == 1
     )
     scope = scope._replace(foreign=foreign)
-    return [reread(each, scope) if each.guessed & foreign else each for each in documents]
+    return [reread(each, scope) if each.guessed & foreign else each for each in resources]
 
 
 # ---- mesh defaults ------------------------------------------------------------------------------
@@ -250,12 +252,12 @@ def _resolve_ambiguous_hosts(documents: list[AnyDocument], scope: Scope) -> list
 
 
 def with_retries(
-    documents: list[Document[VirtualService]], retries: Retries | None
-) -> list[Document[VirtualService]]:
+    resources: list[MeshResource[VirtualService]], retries: Retries | None
+) -> list[MeshResource[VirtualService]]:
     """Sets the default retry policy on all routes that specify none."""
     if retries is None:
-        return documents
-    return [replace(each, spec=_with_default_retries(each.spec, retries)) for each in documents]
+        return resources
+    return [replace(each, spec=_with_default_retries(each.spec, retries)) for each in resources]
 
 
 def _with_default_retries(spec: VirtualService, retries: Retries) -> VirtualService:
@@ -275,11 +277,11 @@ _PARTS: Final = 5
 
 
 def with_domains(
-    documents: list[Document[AuthorizationPolicy]], domains: tuple[str, ...]
-) -> list[Document[AuthorizationPolicy]]:
+    resources: list[MeshResource[AuthorizationPolicy]], domains: tuple[str, ...]
+) -> list[MeshResource[AuthorizationPolicy]]:
     """Extends rules that name one of these trust domains to match all of them."""
     if len(domains) == 1:
-        return documents
+        return resources
     return [
         replace(
             each,
@@ -287,7 +289,7 @@ def with_domains(
                 each.spec, rules=tuple(_with_aliases(rule, domains) for rule in each.spec.rules)
             ),
         )
-        for each in documents
+        for each in resources
     ]
 
 

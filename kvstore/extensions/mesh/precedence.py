@@ -38,7 +38,7 @@ from kvstore.extensions.mesh.gateway import Gateway, Server
 from kvstore.extensions.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
 from kvstore.extensions.mesh.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.merging import merge_rules
-from kvstore.extensions.mesh.model import AnyDocument, Document, qualified_name
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, qualified_name
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, covers
 from kvstore.extensions.mesh.policies import Caller, Choice, Hidden, Policies, SelectorIndex
 from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
@@ -69,7 +69,7 @@ class Routes(NamedTuple):
 
 def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice[VirtualService]:
     """Returns the VirtualService that applies to a mesh client."""
-    candidates: list[tuple[bool, str, Document[VirtualService]]] = []
+    candidates: list[tuple[bool, str, MeshResource[VirtualService]]] = []
     hidden: list[Hidden] = []
     for named, each in policies.routes_by_host.of(host.name):
         if not is_visible(each.spec.export_to, caller.namespace):
@@ -150,7 +150,7 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
     """Returns the DestinationRule that applies to a caller. Its spec includes the subsets of merged
     rules."""
     hidden: list[Hidden] = []
-    matching: list[tuple[str, Document[DestinationRule]]] = []
+    matching: list[tuple[str, MeshResource[DestinationRule]]] = []
     for named, each in policies.rules_by_host.of(host.name):
         if not is_visible(each.spec.export_to, caller.namespace):
             hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
@@ -187,13 +187,13 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
 
 
 def _in_namespace(
-    pairs: list[tuple[str, Document[DestinationRule]]], namespace: str
-) -> list[tuple[str, Document[DestinationRule]]]:
+    pairs: list[tuple[str, MeshResource[DestinationRule]]], namespace: str
+) -> list[tuple[str, MeshResource[DestinationRule]]]:
     return [pair for pair in pairs if pair[1].name.namespace == namespace]
 
 
 def _why_hidden(
-    how: str, each: AnyDocument, named: str, best: Document[DestinationRule], caller: Caller
+    how: str, each: AnyResource, named: str, best: MeshResource[DestinationRule], caller: Caller
 ) -> str:
     if each.name.namespace != best.name.namespace:
         if best.name.namespace == caller.namespace:
@@ -209,7 +209,7 @@ def _why_hidden(
 
 def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[ServiceEntry]:
     """Returns the ServiceEntry that describes a host."""
-    best: Document[ServiceEntry] | None = None
+    best: MeshResource[ServiceEntry] | None = None
     hidden = []
     for _, each in policies.entries_by_host.of(host.name):
         if not is_visible(each.spec.export_to, caller.namespace):
@@ -223,7 +223,7 @@ def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[S
 
 def workload_entries_of(
     policies: Policies, namespace: str, labels: Labels
-) -> list[Document[Endpoint]]:
+) -> list[MeshResource[Endpoint]]:
     """Returns the WorkloadEntries in a namespace that have all these labels."""
     candidates = policies.workload_entries_by_app.get((namespace, labels.get("app", "")), ())
     return [each for each in candidates if matches_labels(labels, each.spec.labels)]
@@ -233,7 +233,7 @@ def _owner(policies: Policies, host: Host, caller: Caller) -> str:
     """Returns the namespace to which a host belongs."""
     if host.service:
         return host.service.namespace
-    entry = service_entry_of(policies, host, caller).document
+    entry = service_entry_of(policies, host, caller).resource
     return entry.name.namespace if entry else ""
 
 
@@ -244,17 +244,17 @@ def mutual_tls_of(
 
     Without labels, returns the namespace's mode, for callers that cannot distinguish its instances.
     """
-    document = peer_authentication_of(policies, namespace, labels, port).document
-    return mode_of(document.spec, port) if document else MutualTls.PERMISSIVE
+    resource = peer_authentication_of(policies, namespace, labels, port).resource
+    return mode_of(resource.spec, port) if resource else MutualTls.PERMISSIVE
 
 
 def peer_authentication_of(
     policies: Policies, namespace: str, labels: Labels | None = None, port: int = 0
 ) -> Choice[PeerAuthentication]:
     """Returns the PeerAuthentication that sets an instance's mutual TLS mode."""
-    best: Document[PeerAuthentication] | None = None
+    best: MeshResource[PeerAuthentication] | None = None
     hidden = []
-    oldest: dict[int, Document[PeerAuthentication]] = {}
+    oldest: dict[int, MeshResource[PeerAuthentication]] = {}
     for level, each in _levels(policies.peer_authentications_by_label, namespace, labels):
         mode, first = mode_of(each.spec, port), oldest.setdefault(level, each)
         if mode is MutualTls.UNSET:
@@ -272,7 +272,7 @@ def peer_authentication_of(
 
 def egress_policy_of(
     policies: Policies, caller: Caller
-) -> Document[EgressPolicy] | Document[MeshSettings] | None:
+) -> MeshResource[EgressPolicy] | MeshResource[MeshSettings] | None:
     """Returns the resource that sets a workload's outbound traffic policy."""
     levels = _levels(policies.egress_policies_by_label, caller.namespace, caller.labels)
     found = next((each for _, each in levels), None)
@@ -280,20 +280,20 @@ def egress_policy_of(
         return found
     # As in Istio, a Sidecar that sets no policy inherits only from the mesh settings.
     is_closed = policies.settings.outbound_traffic_policy is OutboundMode.REGISTRY_ONLY
-    return policies.settings_document if is_closed else found
+    return policies.settings_resource if is_closed else found
 
 
-def any_applies(documents: SelectorIndex[SelectingT], namespace: str, labels: Labels) -> bool:
+def any_applies(resources: SelectorIndex[SelectingT], namespace: str, labels: Labels) -> bool:
     """Returns whether any of these resources takes part in the choice for a workload."""
-    return any(_levels(documents, namespace, labels))
+    return any(_levels(resources, namespace, labels))
 
 
 def _levels(
-    documents: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
-) -> Iterator[tuple[int, Document[SelectingT]]]:
+    resources: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
+) -> Iterator[tuple[int, MeshResource[SelectingT]]]:
     """Yields resources from most to least specific, oldest first within a level."""
     found = []
-    for each in documents.of(labels or {}):
+    for each in resources.of(labels or {}):
         if each.spec.selector:
             if each.name.namespace == namespace:
                 found.append((0, each))
@@ -312,7 +312,7 @@ def mode_of(spec: PeerAuthentication, port: int) -> MutualTls:
 
 def authorization_policies_of(
     policies: Policies, namespace: str, labels: Labels
-) -> list[Document[AuthorizationPolicy]]:
+) -> list[MeshResource[AuthorizationPolicy]]:
     """Returns all AuthorizationPolicies that apply to an instance."""
     found = [
         each
@@ -327,7 +327,7 @@ def authorization_policies_of(
 
 def request_authentications_of(
     policies: Policies, namespace: str, labels: Labels
-) -> list[Document[RequestAuthentication]]:
+) -> list[MeshResource[RequestAuthentication]]:
     """Returns all RequestAuthentications that apply to an instance. Their issuers are additive."""
     found = _selecting_authentications(policies, namespace, labels)
     return [*found, *tokens_at(policies.target_gateways, policies.request_authentications, labels)]
@@ -346,33 +346,33 @@ def jwt_rules_of(
 ) -> JwtRules:
     """Returns the JWT rules of an instance's listener, which policies know by these numbers."""
 
-    def rules(documents: list[Document[RequestAuthentication]]) -> list[JwtRule]:
-        return [rule for each in documents for rule in each.spec.jwt_rules]
+    def rules(resources: list[MeshResource[RequestAuthentication]]) -> list[JwtRule]:
+        return [rule for each in resources for rule in each.spec.jwt_rules]
 
     by_host = tokens_by_host(
         policies.target_gateways, policies.request_authentications, labels, ports
     )
     return JwtRules(
         rules(_selecting_authentications(policies, namespace, labels)),
-        [(host, rules(documents)) for host, documents in by_host],
+        [(host, rules(resources)) for host, resources in by_host],
     )
 
 
 def _selecting_authentications(
     policies: Policies, namespace: str, labels: Labels
-) -> list[Document[RequestAuthentication]]:
+) -> list[MeshResource[RequestAuthentication]]:
     found = policies.request_authentications_by_label.of(labels)
     return [each for each in found if each.name.namespace in (namespace, ROOT_NAMESPACE)]
 
 
-def selected(policies: Policies, labels: Labels) -> Iterator[Document[Gateway]]:
+def selected(policies: Policies, labels: Labels) -> Iterator[MeshResource[Gateway]]:
     """Returns the Gateway resources that select a gateway with these labels, oldest first."""
     return (each for each in policies.gateways if serves_listeners(labels, each))
 
 
 def bound_to(
-    policies: Policies, gateway: Document[Gateway], server: Server, caller: Caller
-) -> Iterator[tuple[Document[VirtualService], Routes]]:
+    policies: Policies, gateway: MeshResource[Gateway], server: Server, caller: Caller
+) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, oldest first, with their routes for it.
     `caller` is the gateway."""
     caller = caller._replace(gateway=gateway.name)
@@ -383,14 +383,14 @@ def bound_to(
                 yield each, routes
 
 
-def hosts_of(server: Server, document: Document[VirtualService]) -> list[str]:
+def hosts_of(server: Server, resource: MeshResource[VirtualService]) -> list[str]:
     """Returns the intersection of a server's and a VirtualService's hosts, keeping the more
     specific of two overlapping names."""
     overlapping = {
         name if covers(host.name, name) else host.name
         for host in server.hosts
-        if host.namespace in ("*", document.name.namespace)
-        for own in document.spec.hosts
+        if host.namespace in ("*", resource.name.namespace)
+        for own in resource.spec.hosts
         for name in _names(own)
         if covers(host.name, name) or covers(name, host.name)
     }

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.common_types import (
 )
 from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations
 from kvstore.extensions.mesh.limits import BODY_BYTES_MAX
-from kvstore.extensions.mesh.names import MESH, DocumentName, Host, covers, parse_host
+from kvstore.extensions.mesh.names import MESH, Host, ResourceName, covers, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -268,7 +268,7 @@ class HttpMatch:
     )
     source_namespace: Annotated[str, NAMESPACE, "caller's namespace"] = ""
     gateways: Annotated[
-        tuple[DocumentName, ...], ListOf(GATEWAY), "overrides the top-level list"
+        tuple[ResourceName, ...], ListOf(GATEWAY), "overrides the top-level list"
     ] = ()
     stat_prefix: Annotated[str, TEXT, "prefix for per-route statistics"] = ""
 
@@ -346,7 +346,7 @@ class StreamMatch:
     )
     source_namespace: Annotated[str, NAMESPACE, "caller's namespace"] = ""
     gateways: Annotated[
-        tuple[DocumentName, ...], ListOf(GATEWAY), "overrides the top-level list"
+        tuple[ResourceName, ...], ListOf(GATEWAY), "overrides the top-level list"
     ] = ()
 
 
@@ -775,7 +775,7 @@ class Mirror:
 _DELEGATE: Final = Message(
     "Delegate",
     "",
-    lambda scope, name, namespace="": DocumentName(namespace or scope.namespace, name),
+    lambda scope, name, namespace="": ResourceName(namespace or scope.namespace, name),
     (
         Field("name", TEXT, "resource name", required=True),
         Field("namespace", NAMESPACE, "default: this namespace"),
@@ -802,7 +802,7 @@ class HttpRoute:
         None
     )
     delegate: Annotated[
-        DocumentName | None, _DELEGATE, "use the routes of a VirtualService without hosts"
+        ResourceName | None, _DELEGATE, "use the routes of a VirtualService without hosts"
     ] = None
     rewrite: Annotated[Rewrite | None, REWRITE, "rewrite the path and `Host`"] = None
     timeout_ms: Annotated[int, DURATION, "whole request, including retries; default: none"] = 0
@@ -965,7 +965,7 @@ class VirtualService:
         "requested hosts; omit in a `delegate`",
     ] = ()
     gateways: Annotated[
-        tuple[DocumentName, ...],
+        tuple[ResourceName, ...],
         ListOf(GATEWAY, min_items=1),
         "where it applies: `mesh` (default; all mesh clients), or a Gateway's `name` or "
         "`namespace/name`",
@@ -983,7 +983,7 @@ class VirtualService:
     ] = ALL_NAMESPACES
     annotations: GatewayAnnotations = NO_ANNOTATIONS
 
-    def all_gateways(self) -> set[DocumentName]:
+    def all_gateways(self) -> set[ResourceName]:
         """Returns the gateways named at the top level or in any match."""
         names = set(self.gateways)
         for requests in self.http:
@@ -995,7 +995,7 @@ class VirtualService:
 
 def _virtual_service(
     hosts: tuple[tuple[Host, Host], ...] = (),
-    gateways: tuple[DocumentName, ...] = (MESH,),
+    gateways: tuple[ResourceName, ...] = (MESH,),
     **values: Any,
 ) -> VirtualService:
     external = int(MESH not in gateways)

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.egress_policy import OUTBOUND, OutboundMode
 from kvstore.extensions.mesh.envoy.limits import TRUSTED_HOPS_MAX
 from kvstore.extensions.mesh.limits import HOST_CHARS_MAX
-from kvstore.extensions.mesh.names import ROOT_NAMESPACE, DocumentName, Host, parse_host
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, ResourceName, parse_host
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 from kvstore.extensions.mesh.routing import RETRIES, Retries
 from kvstore.extensions.mesh.schema.fields import (
@@ -48,7 +48,7 @@ INSTALLATION: Final = "install.istio.io"
 """The API group of IstioOperator."""
 
 
-SETTINGS_NAME: Final = DocumentName(ROOT_NAMESPACE, "istio")
+SETTINGS_NAME: Final = ResourceName(ROOT_NAMESPACE, "istio")
 """The name under which the resource is stored, regardless of the name in the manifest."""
 
 # ---- extension providers ------------------------------------------------------------------------

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator
 from kvstore.extensions.mesh.access import MutualTls
 from kvstore.extensions.mesh.common_types import TLS_MODE, Labels
 from kvstore.extensions.mesh.endpoint_slices import SliceTarget
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import mutual_tls_of
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, Locality
 
 
-def slice_labels(service: Document[KubernetesService]) -> Labels:
+def slice_labels(service: MeshResource[KubernetesService]) -> Labels:
     """Returns the labels of all endpoints in a Service's slices."""
     labels = {"app": service.name.name, **service.spec.selector}
     labels.pop(TLS_MODE[0], None)  # it would turn mutual TLS off
@@ -25,7 +25,7 @@ def slice_labels(service: Document[KubernetesService]) -> Labels:
 
 
 def as_endpoints(
-    policies: Policies, service: Document[KubernetesService], targets: Iterable[SliceTarget]
+    policies: Policies, service: MeshResource[KubernetesService], targets: Iterable[SliceTarget]
 ) -> Iterator[tuple[Endpoint, int]]:
     """Yields each endpoint with its port. Under STRICT it has to present the service's identity."""
     labels = slice_labels(service)

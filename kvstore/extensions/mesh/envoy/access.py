@@ -40,7 +40,7 @@ from kvstore.extensions.mesh.envoy.messages import Message, packed
 from kvstore.extensions.mesh.envoy.node_metadata import Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.tokens import authentication
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.path_normalization import (
     PathNormalization,
     ambiguous_requests,
@@ -81,7 +81,7 @@ class RbacRules:
 
 
 def rules_of(
-    documents: Iterable[Document[AuthorizationPolicy]],
+    resources: Iterable[MeshResource[AuthorizationPolicy]],
     inbound: Inbound,
     *,
     sees_requests: bool = True,
@@ -93,7 +93,7 @@ def rules_of(
     by_action = {action: RbacRules(action) for action in _ACTIONS}
     for name, policy in denied.items():
         by_action[Action.DENY].of(is_dry_run=False).policies[name].CopyFrom(policy)
-    for each in documents:
+    for each in resources:
         is_custom = each.spec.action is Action.CUSTOM
         rbac = by_action[Action.DENY if is_custom else each.spec.action].of(each.spec.dry_run)
         for at, rule in enumerate(each.spec.rules):
@@ -104,11 +104,11 @@ def rules_of(
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
-def matches_on_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
+def matches_on_paths(resources: Iterable[MeshResource[AuthorizationPolicy]]) -> bool:
     """Returns whether any rule matches on paths, in which case paths must be normalized."""
     return any(
         operation.paths or operation.not_paths
-        for each in documents
+        for each in resources
         for rule in each.spec.rules
         for operation in rule.operations
     )
@@ -293,10 +293,10 @@ class InboundPolicies:
         self._inbound = inbound
         self._ports = (inbound.port, inbound.to.port)
         self._normalization = context.push.policies.settings.path_normalization
-        self._documents = authorization_policies_of(
+        self._resources = authorization_policies_of(
             context.push.policies, context.client.namespace, context.caller.labels
         )
-        for each in self._documents:
+        for each in self._resources:
             context.depend_on(each)
 
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
@@ -305,36 +305,36 @@ class InboundPolicies:
         denied = {}
         if is_strict:
             denied["plain"] = _PLAINTEXT
-        specs = (each.spec for each in self._documents if sees_requests)
+        specs = (each.spec for each in self._resources if sees_requests)
         for at, rule in enumerate(ambiguous_requests(specs, self._ports, self._normalization)):
             denied[f"ambiguous-path[{at}]"] = _policy(rule, self._inbound, "")
         if sees_requests:
             denied.update(unchecked(self.external_checks(sees_requests=True)))
-        documents = [each for each in self._documents if not self._authorizer(each, sees_requests)]
-        return rules_of(documents, self._inbound, sees_requests=sees_requests, denied=denied)
+        resources = [each for each in self._resources if not self._authorizer(each, sees_requests)]
+        return rules_of(resources, self._inbound, sees_requests=sees_requests, denied=denied)
 
     def external_checks(self, *, sees_requests: bool) -> list[ExternalCheck]:
         """Returns the external authorization checks that run before the RBAC rules."""
-        by_provider: dict[str, tuple[Authorizer, list[Document[AuthorizationPolicy]]]] = {}
-        for each in self._documents:
+        by_provider: dict[str, tuple[Authorizer, list[MeshResource[AuthorizationPolicy]]]] = {}
+        for each in self._resources:
             if found := self._authorizer(each, sees_requests):
                 by_provider.setdefault(each.spec.provider, (found, []))[1].append(each)
         client = self._context.client
         own = ServiceName(client.namespace, client.service)
         external_checks = []
-        for name, (found, documents) in sorted(by_provider.items()):
+        for name, (found, resources) in sorted(by_provider.items()):
             # Requests to an authorizer cannot be checked by that same authorizer.
             if found.service.service != own:
-                (rules,) = rules_of(documents, self._inbound, sees_requests=sees_requests)
+                (rules,) = rules_of(resources, self._inbound, sees_requests=sees_requests)
                 external_checks.append(ExternalCheck(name, found, rules.of(is_dry_run=False)))
         return external_checks
 
     def _authorizer(
-        self, document: Document[AuthorizationPolicy], sees_requests: bool
+        self, resource: MeshResource[AuthorizationPolicy], sees_requests: bool
     ) -> Authorizer | None:
         """Returns the authorizer that a policy calls, or None if it has none or cannot call it."""
-        spec = document.spec
-        settings = self._context.push.policies.settings_document
+        spec = resource.spec
+        settings = self._context.push.policies.settings_resource
         if spec.action is not Action.CUSTOM or spec.dry_run or settings is None:
             return None
         self._context.depend_on(settings)
@@ -343,22 +343,22 @@ class InboundPolicies:
     @property
     def paths(self) -> Mapping[str, Message]:
         """A sidecar's connection manager options for path normalization."""
-        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._documents):
+        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._resources):
             return NORMALIZE_PATHS
         return PATH_OPTIONS[self._normalization]
 
     @property
     def path_scopes(self) -> Iterable[AuthorizationRule]:
         """The hosts for which a rule depends on the path."""
-        return path_scopes((each.spec for each in self._documents), self._ports)
+        return path_scopes((each.spec for each in self._resources), self._ports)
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
         """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
         context = self._context
-        documents = request_authentications_of(
+        resources = request_authentications_of(
             context.push.policies, context.client.namespace, context.caller.labels
         )
-        for each in documents:
+        for each in resources:
             context.depend_on(each)
         rules = jwt_rules_of(
             context.push.policies, context.client.namespace, context.caller.labels, self._ports

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.common_types import (
 from kvstore.extensions.mesh.endpoint_slices import EndpointSlice, targets_of, usable
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.registry_entries import (
     Endpoint,
@@ -127,8 +127,8 @@ def backend_of(context: TranslationContext, host: Host, called: int) -> Backend:
         backend = _declared_backend(host, namespace, named.spec.ports, called, found, added)
         return _with_slices(context, named, backend)
     found = context.instances(host.service)
-    if not found and (document := context.entry(host)):
-        return _entry_backend(context, host, called, document)
+    if not found and (resource := context.entry(host)):
+        return _entry_backend(context, host, called, resource)
     if host.service is None:
         return foreign_backend(host, called)
     namespace, service = host.service
@@ -161,7 +161,7 @@ def slice_port(
 
 
 def _with_slices(
-    context: TranslationContext, service: Document[KubernetesService], backend: Backend
+    context: TranslationContext, service: MeshResource[KubernetesService], backend: Backend
 ) -> Backend:
     """Adds the endpoints of a Service's EndpointSlices."""
     slices = [each.spec for each in context.endpoint_slices(service)]
@@ -187,10 +187,10 @@ def foreign_backend(host: Host, port: int) -> Backend:
 
 
 def _entry_backend(
-    context: TranslationContext, host: Host, called: int, document: Document[ServiceEntry]
+    context: TranslationContext, host: Host, called: int, resource: MeshResource[ServiceEntry]
 ) -> Backend:
     """Returns the backend that a ServiceEntry describes."""
-    entry, namespace = document.spec, document.name.namespace
+    entry, namespace = resource.spec, resource.name.namespace
     found: Sequence[Instance] = ()
     added: Sequence[Endpoint] = entry.endpoints
     if entry.workload_selector:

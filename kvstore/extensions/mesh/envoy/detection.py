@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, Authoriz
 from kvstore.extensions.mesh.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import authorization_policies_of, request_authentications_of
 from kvstore.extensions.mesh.protocols import (
@@ -114,7 +114,7 @@ def originates_tls(context: TranslationContext, backend: Backend, subset: str) -
 
 def fallback_policies(
     policies: Policies, namespace: str, labels: Labels
-) -> list[Document[AuthorizationPolicy]]:
+) -> list[MeshResource[AuthorizationPolicy]]:
     """Returns a workload's authorization policies as they apply to its TCP fallback.
 
     The remote address counts as an HTTP-only field here. For a request it comes from

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.extensions.mesh.egress_policy import EgressPolicy, OutboundMode
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.precedence import egress_policy_of
 from kvstore.extensions.mesh.settings import MeshSettings
@@ -12,12 +12,12 @@ from kvstore.extensions.mesh.settings import MeshSettings
 
 def blocking_policy(
     context: TranslationContext, host: Host | None = None
-) -> Document[EgressPolicy] | Document[MeshSettings] | None:
+) -> MeshResource[EgressPolicy] | MeshResource[MeshSettings] | None:
     """Returns the resource that blocks egress to a host or, without `host`, to all undeclared
     hosts. Returns None if egress is allowed."""
-    document = egress_policy_of(context.push.policies, context.caller)
-    if document is None or (host and host.service):
+    resource = egress_policy_of(context.push.policies, context.caller)
+    if resource is None or (host and host.service):
         return None
-    context.depend_on(document)
-    is_open = document.spec.outbound_traffic_policy is not OutboundMode.REGISTRY_ONLY
-    return None if is_open or (host and context.entry(host)) else document
+    context.depend_on(resource)
+    is_open = resource.spec.outbound_traffic_policy is not OutboundMode.REGISTRY_ONLY
+    return None if is_open or (host and context.entry(host)) else resource

@@ -327,7 +327,7 @@ def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     context.depend_on_workload(namespace, labels)
     modes = []
     for policies in context.push.policies.mtls_versions or (context.push.policies,):
-        found = peer_authentication_of(policies, namespace, labels, port).document
+        found = peer_authentication_of(policies, namespace, labels, port).resource
         if found:
             context.depend_on(found)
         modes.append(mode_of(found.spec, port) if found else MutualTls.PERMISSIVE)

@@ -32,7 +32,7 @@ from kvstore.extensions.mesh.envoy.resources import (
 from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.extensions.mesh.gateway_api.merging import restricted_to
 from kvstore.extensions.mesh.merging import traffic_policy_of
-from kvstore.extensions.mesh.model import AnyDocument, Document
+from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, normalized_host, parse_host
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import (
@@ -146,7 +146,7 @@ class TranslationContext:
         self.caller = client.caller
         self._services: set[ServiceName] = set()
         self._namespaces: set[str] = set()
-        self._documents: dict[bytes, AnyDocument] = {}
+        self._sources: dict[bytes, AnyResource] = {}
         self._names = False
         self._workloads: set[Workload] = set()
         self.routes_of: set[str] = set()
@@ -174,13 +174,13 @@ class TranslationContext:
             frozenset(self.rules_of),
             frozenset(self._workloads),
         )
-        documents = tuple(self._documents.values())
-        return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)
+        sources = tuple(self._sources.values())
+        return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, sources)
 
-    def depend_on(self, document: AnyDocument) -> None:
+    def depend_on(self, resource: AnyResource) -> None:
         """Records a dependency on a resource, or on the resources that it was generated from."""
-        for each in document.parts or (document,):
-            self._documents[each.key] = each
+        for each in resource.parts or (resource,):
+            self._sources[each.key] = each
 
     # ---- instances -----------------------------------------------------------------------------
 
@@ -248,10 +248,10 @@ class TranslationContext:
         self._workloads.add(Workload(namespace, None))
         return self.push.policies.disables_mutual_tls
 
-    def entry(self, host: Host) -> Document[ServiceEntry] | None:
+    def entry(self, host: Host) -> MeshResource[ServiceEntry] | None:
         """Returns the ServiceEntry that describes a host."""
         self.rules_of.add(host.name)
-        found = service_entry_of(self.push.policies, host, self.caller).document
+        found = service_entry_of(self.push.policies, host, self.caller).resource
         if found:
             self.depend_on(found)
         return found
@@ -264,8 +264,8 @@ class TranslationContext:
         return [each.spec for each in found]
 
     def endpoint_slices(
-        self, service: Document[KubernetesService]
-    ) -> list[Document[EndpointSlice]]:
+        self, service: MeshResource[KubernetesService]
+    ) -> list[MeshResource[EndpointSlice]]:
         """Returns the slices of a Service. They are tracked like its DestinationRules."""
         self.rules_of.add(service.spec.host.name)
         found = self.push.policies.endpoint_slices.get(service.name, [])
@@ -276,7 +276,7 @@ class TranslationContext:
     def rule(self, host: Host) -> DestinationRule | None:
         """Returns the DestinationRule that applies to this caller and host."""
         self.rules_of.add(host.name)
-        found = destination_rule_of(self.push.policies, host, self.caller).document
+        found = destination_rule_of(self.push.policies, host, self.caller).resource
         if found is None:
             return None
         self.depend_on(found)
@@ -288,11 +288,11 @@ class TranslationContext:
         if found.tls or self.client.dialect is not Dialect.GATEWAY:
             return found
         by_port = self.push.policies.gateway_api.encryption.get(host.name, {})
-        document = by_port.get(self._name_of(host, port)) or by_port.get("") if by_port else None
-        if document is None:
+        resource = by_port.get(self._name_of(host, port)) or by_port.get("") if by_port else None
+        if resource is None:
             return found
-        self.depend_on(document)
-        return replace(found, tls=document.spec.tls)
+        self.depend_on(resource)
+        return replace(found, tls=resource.spec.tls)
 
     def _name_of(self, host: Host, port: int) -> str:
         """Returns a port's name, or an empty string."""
@@ -305,9 +305,9 @@ class TranslationContext:
     @property
     def retries(self) -> Retries:
         """The retry policy for hosts without a configured route."""
-        document = self.push.policies.settings_document
-        if document and document.spec.default_http_retry_policy:
-            self.depend_on(document)
+        resource = self.push.policies.settings_resource
+        if resource and resource.spec.default_http_retry_policy:
+            self.depend_on(resource)
         return self.push.policies.retries
 
     @property
@@ -315,11 +315,11 @@ class TranslationContext:
         """The number of proxies in front of this gateway that are trusted to report the client
         address."""
         own = self.client.gateway.trusted_hops if self.client.gateway else 0
-        document = self.push.policies.settings_document
-        if own is not None or document is None:
+        resource = self.push.policies.settings_resource
+        if own is not None or resource is None:
             return own or 0
-        self.depend_on(document)
-        return document.spec.num_trusted_proxies
+        self.depend_on(resource)
+        return resource.spec.num_trusted_proxies
 
     def exists(self, host: Host) -> bool:
         """Returns whether a backend exists. A service that the client may not read is reported as
@@ -342,7 +342,7 @@ class TranslationContext:
     def routes(self, host: Host, port: int) -> Routes:
         """Returns this caller's routes to a host. `port` is the destination port, or 0 for any."""
         self.routes_of.add(host.name)
-        found = virtual_service_of(self.push.policies, host, self.caller).document
+        found = virtual_service_of(self.push.policies, host, self.caller).resource
         if found is None:
             return Routes()
         self.depend_on(found)

@@ -6,7 +6,7 @@ from enum import StrEnum
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.model.names import ServiceName
 
 _VERSION_BYTES: Final = 8
@@ -98,5 +98,5 @@ class BuildResult(NamedTuple):
     about: ServiceName | None = None
     """The service whose traffic the resource configures. Its routes may contain secrets, so access
     is restricted."""
-    documents: tuple[AnyDocument, ...] = ()
+    sources: tuple[AnyResource, ...] = ()
     """The policies that it was built from. If a proxy rejects it, one of them is the cause."""

@@ -227,8 +227,8 @@ def _configured_hosts(context: TranslationContext) -> list[Host]:
     context.routes_of.add(ANY_HOST)
     hosts = {
         host.name: host
-        for documents in (policies.virtual_services, policies.service_entries)
-        for each in documents
+        for resources in (policies.virtual_services, policies.service_entries)
+        for each in resources
         if is_visible(each.spec.export_to, context.client.namespace)
         for host in each.spec.hosts
         if not (may_read and host.service) or may_read(host.service)

@@ -430,8 +430,8 @@ def _matches(policies: Policies) -> Iterator[HttpMatch | StreamMatch]:
 
 
 def _policies(policies: Policies) -> Iterator[TrafficPolicy]:
-    for document in policies.destination_rules:
-        yield from _all_of(document.spec)
+    for each in policies.destination_rules:
+        yield from _all_of(each.spec)
 
 
 def _all_of(rule: DestinationRule) -> Iterator[TrafficPolicy]:

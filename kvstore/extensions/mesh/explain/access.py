@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.extensions.mesh.explain.rules import Attributes, Truth, evaluate
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import DOMAIN, identity_of
 from kvstore.extensions.mesh.precedence import (
     authorization_policies_of,
@@ -100,9 +100,9 @@ class ConnectionAnalysis:
         """Describes which callers are authorized or, for a specific caller, whether it is."""
         found: list[tuple[str, bool, str]] = []
         for instance, connection in self._callees:
-            documents = self._policies_of(instance)
+            resources = self._policies_of(instance)
             if self._caller is None:
-                descriptions = [f"{doc} {text}" for doc in documents for text in _rules(doc)]
+                descriptions = [f"{doc} {text}" for doc in resources for text in _rules(doc)]
                 text = (
                     "; ".join(descriptions)
                     or "all callers are allowed: no AuthorizationPolicy applies"
@@ -110,14 +110,14 @@ class ConnectionAnalysis:
                 found.append((instance.id, True, text))
                 continue
             passes, why = admission(
-                documents,
+                resources,
                 self._caller if connection.has_identity else None,
                 (self._backend.port.number, instance.ports[0]),
                 domain=self._context.push.domain,
                 sees_requests=self._backend.port.protocol.is_http,
                 settings=self._policies.settings,
             )
-            if documents and not connection.has_identity:
+            if resources and not connection.has_identity:
                 why += f"; {self._name} presents no identity"
             denied = "is denied (403)" if self._backend.port.protocol.is_http else "cannot connect"
             may = {True: "is allowed", None: "is allowed for some requests", False: denied}
@@ -150,7 +150,7 @@ class ConnectionAnalysis:
             )
             yield ExplainFinding("guards", False, text)
 
-    def _policies_of(self, instance: _Callee) -> list[Document[AuthorizationPolicy]]:
+    def _policies_of(self, instance: _Callee) -> list[MeshResource[AuthorizationPolicy]]:
         found = authorization_policies_of(self._policies, instance.namespace, instance.labels)
         for each in found:
             self._context.depend_on(each)
@@ -164,32 +164,32 @@ class ConnectionAnalysis:
 
     def _connection(self, instance: _Callee) -> _Connection:
         port = instance.ports[1]
-        document = peer_authentication_of(
+        resource = peer_authentication_of(
             self._policies, instance.namespace, instance.labels, port
-        ).document
-        accepted = mode_of(document.spec, port) if document else MutualTls.PERMISSIVE
-        if document:
-            self._context.depend_on(document)
+        ).resource
+        accepted = mode_of(resource.spec, port) if resource else MutualTls.PERMISSIVE
+        if resource:
+            self._context.depend_on(resource)
         mode = self._tls.mode if self._tls else None
         if mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL):
             return _Connection(False, True, f"TLS configured by a DestinationRule ({mode})")
-        disabled_by = f"{document} disables mutual TLS" if accepted is MutualTls.DISABLE else ""
+        disabled_by = f"{resource} disables mutual TLS" if accepted is MutualTls.DISABLE else ""
         plaintext_reason = self._plaintext_reason(instance, disabled_by)
         if mode is ClientTlsMode.ISTIO_MUTUAL and plaintext_reason:
             return _Connection(
                 False, False, f"a DestinationRule requires {_MUTUAL}, but {plaintext_reason}"
             )
         if accepted is MutualTls.STRICT and plaintext_reason:
-            text = f"{document} requires {_MUTUAL}, but {plaintext_reason}: connections are closed"
+            text = f"{resource} requires {_MUTUAL}, but {plaintext_reason}: connections are closed"
             return _Connection(False, False, text)
         if plaintext_reason:
             return _Connection(False, True, f"plaintext: {plaintext_reason}")
         if disabled_by:
-            text = f"a DestinationRule requires {_MUTUAL}, but {document} disables it"
+            text = f"a DestinationRule requires {_MUTUAL}, but {resource} disables it"
             is_http = self._backend.port.protocol.is_http
             effect = "requests get a 503" if is_http else "connections are closed"
             return _Connection(False, False, f"{text}: {effect}")
-        only = f", required by {document}" if accepted is MutualTls.STRICT else ""
+        only = f", required by {resource}" if accepted is MutualTls.STRICT else ""
         return _Connection(True, True, f"{_MUTUAL}{only}")
 
     def _plaintext_reason(self, instance: _Callee, disabled_by: str) -> str:
@@ -208,18 +208,18 @@ class ConnectionAnalysis:
         return disabled_by
 
 
-def _rules(document: Document[AuthorizationPolicy]) -> Iterator[str]:
+def _rules(resource: MeshResource[AuthorizationPolicy]) -> Iterator[str]:
     verb = {
         Action.ALLOW: "allows",
         Action.DENY: "denies",
         Action.AUDIT: "marks",
-        Action.CUSTOM: f"calls {document.spec.provider} for",
-    }[document.spec.action]
-    if document.spec.dry_run:
+        Action.CUSTOM: f"calls {resource.spec.provider} for",
+    }[resource.spec.action]
+    if resource.spec.dry_run:
         verb = f"(dry run) {verb}"
-    if not document.spec.rules:
+    if not resource.spec.rules:
         yield "denies all requests"
-    for rule in document.spec.rules:
+    for rule in resource.spec.rules:
         yield f"{verb} {describe_rule(rule)}"
 
 
@@ -235,7 +235,7 @@ def _principal(service: ServiceName, domain: str) -> str:
 
 
 def admission(
-    documents: Iterable[Document[AuthorizationPolicy]],
+    resources: Iterable[MeshResource[AuthorizationPolicy]],
     caller: ServiceName | None,
     ports: Iterable[int],
     *,
@@ -253,7 +253,7 @@ def admission(
     allowed: list[str] = []
     allowing: list[str] = []
     is_open = False
-    for each in documents:
+    for each in resources:
         if each.spec.dry_run or each.spec.action is Action.AUDIT:
             continue
         allows, name = each.spec.action is Action.ALLOW, each.spec.provider

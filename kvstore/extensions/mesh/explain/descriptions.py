@@ -12,7 +12,7 @@ from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.gateway import Gateway
 from kvstore.extensions.mesh.gateway_api.descriptions import AnySpec, subject_of
 from kvstore.extensions.mesh.gateway_api.values import Namespace
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.extensions.mesh.routing import (
@@ -57,9 +57,9 @@ def format_labels(labels: Labels) -> str:
     return ", ".join(f"{name}={value}" for name, value in labels.items())
 
 
-def describe_subject(document: AnyDocument) -> str:
+def describe_subject(resource: AnyResource) -> str:
     """Describes the hosts or workloads to which a resource applies."""
-    spec = document.spec
+    spec = resource.spec
     if isinstance(spec, VirtualService):
         return _listed(map(str, spec.hosts)) or "delegate routes"
     if isinstance(spec, ServiceEntry):
@@ -79,7 +79,7 @@ def describe_subject(document: AnyDocument) -> str:
         return "the whole mesh"
     if isinstance(spec, Namespace):
         return format_labels(spec.labels)
-    default = "the whole mesh" if document.name.namespace == ROOT_NAMESPACE else "all instances"
+    default = "the whole mesh" if resource.name.namespace == ROOT_NAMESPACE else "all instances"
     return format_labels(spec.selector) or default
 
 

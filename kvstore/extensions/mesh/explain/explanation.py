@@ -43,7 +43,7 @@ from kvstore.extensions.mesh.gateway_selection import why_unserved
 from kvstore.extensions.mesh.issuers import parse_key_status
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.merging import traffic_policy_of
-from kvstore.extensions.mesh.model import AnyDocument, Document
+from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import Host, covers
 from kvstore.extensions.mesh.policies import Caller, Hidden, Policies
 from kvstore.extensions.mesh.precedence import (
@@ -79,7 +79,7 @@ class Explanation(NamedTuple):
     namespace: str
     findings: tuple[ExplainFinding, ...]
     route_summaries: tuple[RouteSummary, ...]
-    documents: tuple[AnyDocument, ...]
+    resources: tuple[AnyResource, ...]
     """The resources that apply."""
     hidden: tuple[Hidden, ...]
     """Resources for the same host that do not apply."""
@@ -116,27 +116,27 @@ def explain(
     entry_choice = service_entry_of(push.policies, host, context.caller)
     route_summaries = summarize_routes(context, backend, context.routes(host, backend.port.number))
     policy = traffic_policy_of(
-        rule_choice.document.spec if rule_choice.document else None, "", backend.port.number
+        rule_choice.resource.spec if rule_choice.resource else None, "", backend.port.number
     )
     analysis = ConnectionAnalysis(context, backend, policy.tls, caller_service)
     verdicts: tuple[Verdict, ...] = ()
     if request:
         verdicts = RequestCheck(context, backend, analysis, request).verdicts(port, sidecars)
     findings = (
-        _routing(routing.document, route_summaries),
+        _routing(routing.resource, route_summaries),
         *protocol(context, backend),
         *_egress(context, host),
         *slice_findings(context, backend),
         *missing(route_summaries, is_http=backend.port.protocol.is_http),
-        *_traffic_policy(context, rule_choice.document, backend.port.number),
+        *_traffic_policy(context, rule_choice.resource, backend.port.number),
         *analysis.encryption(),
         *analysis.access(),
         *analysis.unenforced(sidecars),
         *tokens(context, backend, sidecars),
-        *at_gateways(context, host, routing.document),
+        *at_gateways(context, host, routing.resource),
         *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
-    documents = context.result(None).documents
+    resources = context.result(None).sources
     hidden = (*routing.hidden, *rule_choice.hidden, *entry_choice.hidden)
     return Explanation(
         str(host),
@@ -146,17 +146,17 @@ def explain(
         namespace,
         findings,
         tuple(route_summaries),
-        documents,
+        resources,
         hidden,
-        bool(backend.instances or backend.entry or documents or hidden),
+        bool(backend.instances or backend.entry or resources or hidden),
         verdicts,
     )
 
 
 def _egress(context: TranslationContext, host: Host) -> Iterator[ExplainFinding]:
-    if document := blocking_policy(context, host):
+    if resource := blocking_policy(context, host):
         text = (
-            f"{document} blocks this host for workloads started with --transparent; add a "
+            f"{resource} blocks this host for workloads started with --transparent; add a "
             "ServiceEntry"
         )
         yield ExplainFinding("outside", False, text)
@@ -204,35 +204,35 @@ def _backend(context: TranslationContext, host: Host, port: int) -> Backend:
 # ---- findings -----------------------------------------------------------------------------------
 
 
-def _routing(document: AnyDocument | None, route_summaries: list[RouteSummary]) -> ExplainFinding:
-    if document is None:
+def _routing(resource: AnyResource | None, route_summaries: list[RouteSummary]) -> ExplainFinding:
+    if resource is None:
         return ExplainFinding(
             "routes", True, "no VirtualService applies: requests go to all instances"
         )
     if route_summaries[-1].calls:
-        return ExplainFinding("routes", True, f"{document}; requests that match no route get a 404")
-    return ExplainFinding("routes", True, str(document))
+        return ExplainFinding("routes", True, f"{resource}; requests that match no route get a 404")
+    return ExplainFinding("routes", True, str(resource))
 
 
 def _traffic_policy(
-    context: TranslationContext, document: Document[DestinationRule] | None, port: int
+    context: TranslationContext, resource: MeshResource[DestinationRule] | None, port: int
 ) -> Iterator[ExplainFinding]:
     """Describes the host's traffic policy and the subsets that override it."""
-    if document is None:
+    if resource is None:
         return
-    context.depend_on(document)
-    host_policy = ", ".join(describe_traffic_policy(traffic_policy_of(document.spec, "", port)))
-    yield ExplainFinding("rule", True, f"{document}{f': {host_policy}' if host_policy else ''}")
-    for subset in document.spec.subsets:
+    context.depend_on(resource)
+    host_policy = ", ".join(describe_traffic_policy(traffic_policy_of(resource.spec, "", port)))
+    yield ExplainFinding("rule", True, f"{resource}{f': {host_policy}' if host_policy else ''}")
+    for subset in resource.spec.subsets:
         own = ", ".join(
-            describe_traffic_policy(traffic_policy_of(document.spec, subset.name, port))
+            describe_traffic_policy(traffic_policy_of(resource.spec, subset.name, port))
         )
         if own != host_policy:
             yield ExplainFinding("rule", True, f"subset {subset.name}: {own}")
 
 
 def at_gateways(
-    context: TranslationContext, host: Host, routing: Document[VirtualService] | None
+    context: TranslationContext, host: Host, routing: MeshResource[VirtualService] | None
 ) -> Iterator[ExplainFinding]:
     """Describes the gateways that serve the host or route to it. `routing` is the VirtualService
     that applies inside the mesh."""
@@ -248,15 +248,15 @@ def at_gateways(
         proxy = Caller(gateway.name.namespace, gateway.spec.selector)
         problem = why_unserved(gateway, running) if running else ""
         for server in gateway.spec.servers:
-            for document, routes in bound_to(context.push.policies, gateway, server, proxy):
+            for resource, routes in bound_to(context.push.policies, gateway, server, proxy):
                 for text in _gateway_lines(
-                    host, server, document, routes, is_described=is_described
+                    host, server, resource, routes, is_described=is_described
                 ):
-                    context.depend_on(document)
+                    context.depend_on(resource)
                     line = (
                         f"do not serve {gateway}: {problem}"
                         if problem
-                        else f"{text} ({document}, {gateway})"
+                        else f"{text} ({resource}, {gateway})"
                     )
                     lines[ExplainFinding("gateways", not problem, line)] = None
                     listeners.append((gateway, server))
@@ -267,7 +267,7 @@ def at_gateways(
 def _gateway_lines(
     host: Host,
     server: Server,
-    document: Document[VirtualService],
+    resource: MeshResource[VirtualService],
     routes: Routes,
     *,
     is_described: bool,
@@ -277,7 +277,7 @@ def _gateway_lines(
     `is_described` means a service or the host of a ServiceEntry. Clients do not request those names
     from a gateway, so a route for every host (`*`) matters only if it leads there.
     """
-    names = hosts_of(server, document)
+    names = hosts_of(server, resource)
     served = any(covers(name, host.name) for name in names if name != "*" or not is_described)
     candidates = [(route.route, True) for route in routes.http]
     candidates += [(route.route, True) for route in routes.tls]
@@ -306,7 +306,7 @@ def gateways_of(push: PushContext) -> tuple[RunningGateway, ...]:
 
 
 def unusable_credentials(
-    push: PushContext, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
+    push: PushContext, host: Host, listeners: Iterable[tuple[MeshResource[Gateway], Server]]
 ) -> Iterator[ExplainFinding]:
     """Yields a finding for each unusable credential. `listeners` are those with a route to the
     host."""
@@ -315,7 +315,7 @@ def unusable_credentials(
     references = [it for it in backend_references(policies, running) if covers(it.host, host.name)]
     for gateway, server in listeners:
         references += listener_references(policies, gateway, server, running)
-    errors = (f"{error} ({each.document})" for each in references if (error := each.error))
+    errors = (f"{error} ({each.resource})" for each in references if (error := each.error))
     return (ExplainFinding("certificates", False, text) for text in dict.fromkeys(errors))
 
 
@@ -356,21 +356,21 @@ def tokens(
 ) -> Iterator[ExplainFinding]:
     """Describes the RequestAuthentications that apply and any missing keys. `sidecars` are the
     instances that have a sidecar."""
-    documents = {}
+    resources = {}
     discovered: dict[str, list[Instance]] = {}
     """The instances whose agents discover each issuer's keys."""
     for instance in backend.instances:
         for each in request_authentications_of(
             context.push.policies, instance.namespace, labels_of(instance)
         ):
-            documents[each.key] = each
+            resources[each.key] = each
             for rule in each.spec.jwt_rules:
                 if rule.is_discovered and (is_in_mesh(instance) or str(instance.name) in sidecars):
                     discovered.setdefault(rule.issuer, []).append(instance)
-    for document in documents.values():
-        context.depend_on(document)
-        issuers = ", ".join(rule.issuer or rule.jwks_uri for rule in document.spec.jwt_rules)
-        yield ExplainFinding("tokens", True, f"{document} verifies tokens from {issuers}")
+    for resource in resources.values():
+        context.depend_on(resource)
+        issuers = ", ".join(rule.issuer or rule.jwks_uri for rule in resource.spec.jwt_rules)
+        yield ExplainFinding("tokens", True, f"{resource} verifies tokens from {issuers}")
     for issuer, instances in discovered.items():
         problems = ((each.id, _problem(issuer, each)) for each in instances)
         yield from by_instance(

@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.access import (
     Source,
 )
 from kvstore.extensions.mesh.common_types import Match, StringMatch
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 
 Truth: TypeAlias = bool | None
 
@@ -61,7 +61,7 @@ def _every(truths: Iterable[Truth]) -> Truth:
 
 
 def evaluate(
-    policy: Document[AuthorizationPolicy], rule: AuthorizationRule, seen: Attributes
+    policy: MeshResource[AuthorizationPolicy], rule: AuthorizationRule, seen: Attributes
 ) -> Truth:
     """Whether a rule of a policy matches.
 

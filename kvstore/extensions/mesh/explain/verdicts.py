@@ -24,13 +24,13 @@ from kvstore.extensions.mesh.explain.rules import (
     missing_attributes,
 )
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import PathNormalization, ambiguous_requests
 from kvstore.extensions.mesh.precedence import JwtRules
 from kvstore.extensions.mesh.settings import MeshSettings
 
-_Policy: TypeAlias = Document[AuthorizationPolicy]
+_Policy: TypeAlias = MeshResource[AuthorizationPolicy]
 _FORBIDDEN: Final = 403
 
 

@@ -44,8 +44,8 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Route,
     Rule,
 )
-from kvstore.extensions.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
-from kvstore.extensions.mesh.names import DocumentName, Host, covers
+from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, by_age, of_kind
+from kvstore.extensions.mesh.names import Host, ResourceName, covers
 from kvstore.extensions.mesh.registry_entries import KubernetesService
 from kvstore.extensions.mesh.routing import (
     HttpMatch,
@@ -61,27 +61,27 @@ _OF_REQUESTS: Final = (Kind.GRPC_ROUTE, Kind.HTTP_ROUTE)
 class Translated(NamedTuple):
     """Gateway API resources translated into the Istio model."""
 
-    inside: tuple[Document[VirtualService], ...] = ()
+    inside: tuple[MeshResource[VirtualService], ...] = ()
     """Routes for mesh clients."""
-    at_gateways: tuple[Document[VirtualService], ...] = ()
-    gateways: tuple[Document[Gateway], ...] = ()
+    at_gateways: tuple[MeshResource[VirtualService], ...] = ()
+    gateways: tuple[MeshResource[Gateway], ...] = ()
     encryption: Encryption = MappingProxyType({})
     conditions: tuple[ResourceCondition, ...] = ()
     listeners: tuple[BoundListener, ...] = ()
     """All listeners, served or not."""
-    attached: Mapping[DocumentName, Sequence[Document[Route]]] = MappingProxyType({})
+    attached: Mapping[ResourceName, Sequence[MeshResource[Route]]] = MappingProxyType({})
     """The accepted routes, by the name of the listener."""
 
 
 _NOTHING: Final = Translated()
 
 
-def translated(documents: Iterable[AnyDocument]) -> Translated:
-    """Translates the Gateway API resources among `documents`, which must be sorted oldest first."""
-    documents = list(documents)
-    if not any(each.kind in _KINDS for each in documents):
+def translated(resources: Iterable[AnyResource]) -> Translated:
+    """Translates the Gateway API resources among `resources`, which must be sorted oldest first."""
+    resources = list(resources)
+    if not any(each.kind in _KINDS for each in resources):
         return _NOTHING
-    return _Translator(documents).translated()
+    return _Translator(resources).translated()
 
 
 _KINDS: Final = frozenset(
@@ -96,23 +96,23 @@ _KINDS: Final = frozenset(
 class _AtListener(NamedTuple):
     """A route attached to a listener, with the intersection of their hostnames."""
 
-    document: Document[Route]
+    resource: MeshResource[Route]
     hosts: tuple[str, ...]
 
 
 class _Translator:
     """The state of one translation."""
 
-    def __init__(self, documents: list[AnyDocument]) -> None:
-        self._documents = documents
-        self._grants = Grants(documents)
-        self._listeners = ListenerIndex(documents, self._grants)
-        self._routes = of_kind(documents, Route)
-        self._services = {each.name: each for each in of_kind(documents, KubernetesService)}
+    def __init__(self, resources: list[AnyResource]) -> None:
+        self._resources = resources
+        self._grants = Grants(resources)
+        self._listeners = ListenerIndex(resources, self._grants)
+        self._routes = of_kind(resources, Route)
+        self._services = {each.name: each for each in of_kind(resources, KubernetesService)}
         self._conditions: list[ResourceCondition] = []
-        self._at: dict[tuple[DocumentName, Kind], list[_AtListener]] = defaultdict(list)
+        self._at: dict[tuple[ResourceName, Kind], list[_AtListener]] = defaultdict(list)
         """Routes by listener name and route kind."""
-        self._inside: dict[tuple[Host, str], list[tuple[Document[Route], int]]]
+        self._inside: dict[tuple[Host, str], list[tuple[MeshResource[Route], int]]]
         self._inside = defaultdict(list)
         """Routes and their ports, by service and caller namespace. An empty namespace means all."""
         self._parent_fields: dict[tuple[bytes, Host, int], str] = {}
@@ -128,11 +128,11 @@ class _Translator:
                 elif parent.to.group == GROUP:
                     self._attach_to_listeners(route, parent, field)
         inside = tuple(self._for_callers())
-        encryption, conditions = encryption_of(self._documents)
-        invalid = invalid_settings(self._documents, self._grants)
-        attached: dict[DocumentName, list[Document[Route]]] = {}
+        encryption, conditions = encryption_of(self._resources)
+        invalid = invalid_settings(self._resources, self._grants)
+        attached: dict[ResourceName, list[MeshResource[Route]]] = {}
         for (name, _), routes in self._at.items():
-            attached.setdefault(name, []).extend(each.document for each in routes)
+            attached.setdefault(name, []).extend(each.resource for each in routes)
         return Translated(
             inside,
             tuple(
@@ -149,7 +149,7 @@ class _Translator:
         )
 
     def _record_accepted(
-        self, route: AnyDocument, parent: Parent, field: str, reason: str, text: str = ""
+        self, route: AnyResource, parent: Parent, field: str, reason: str, text: str = ""
     ) -> None:
         """Records a route's `Accepted` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
@@ -163,14 +163,14 @@ class _Translator:
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         found = [
             (f"spec.rules[{at}].{_field_of(rule, backend_at)}", backend, problem)
-            for at, rule in enumerate(validator.document.spec.rules)
+            for at, rule in enumerate(validator.resource.spec.rules)
             for backend_at, backend in enumerate(rule.backends)
             if (problem := validator.problem(backend))
         ]
-        key = validator.document.key
+        key = validator.resource.key
         for field, backend, problem in found:
             reason = "InvalidKind" if backend.problem else "RefNotPermitted"
-            is_http = validator.document.kind is Kind.HTTP_ROUTE
+            is_http = validator.resource.kind is Kind.HTTP_ROUTE
             outcome = "requests gets a 500" if is_http else "traffic is rejected"
             text = f"{problem}, so its share of the {outcome}"
             self._conditions.append(
@@ -181,8 +181,8 @@ class _Translator:
 
     # ---- at gateways ---------------------------------------------------------------------------
 
-    def _attach_to_listeners(self, route: Document[Route], parent: Parent, field: str) -> None:
-        name = DocumentName(parent.to.namespace, parent.to.name)
+    def _attach_to_listeners(self, route: MeshResource[Route], parent: Parent, field: str) -> None:
+        name = ResourceName(parent.to.namespace, parent.to.name)
         candidates = [
             each
             for each in self._listeners.of(parent.to.kind, name)
@@ -220,29 +220,29 @@ class _Translator:
             return
         for bound, hosts in free:
             attached_routes = self._at[bound.name, route.kind]
-            if not attached_routes or attached_routes[-1].document is not route:
+            if not attached_routes or attached_routes[-1].resource is not route:
                 attached_routes.append(_AtListener(route, hosts))
         self._record_accepted(route, parent, field, "Accepted")
         self._record_resolved_refs(BackendValidator(route, self._grants), parent)
 
-    def _allows(self, bound: BoundListener, route: AnyDocument) -> bool:
+    def _allows(self, bound: BoundListener, route: AnyResource) -> bool:
         listener = bound.listener
         return route.kind in listener.kinds and self._listeners.admits(
             listener.namespaces, route, bound.owner
         )
 
     def _conflicting_route(
-        self, bound: BoundListener, route: Document[Route], hosts: tuple[str, ...]
+        self, bound: BoundListener, route: MeshResource[Route], hosts: tuple[str, ...]
     ) -> str:
         """Returns the name of an older route that conflicts with this one, or an empty string. An
         HTTPRoute and a GRPCRoute cannot share a hostname on a listener."""
         for kind in _OF_REQUESTS if route.kind in _OF_REQUESTS else ():
             for each in self._at[bound.name, kind] if kind is not route.kind else ():
                 if any(_overlap(one, other) for one in hosts for other in each.hosts):
-                    return str(each.document)
+                    return str(each.resource)
         return ""
 
-    def _served(self, bound: BoundListener) -> Iterator[Document[VirtualService]]:
+    def _served(self, bound: BoundListener) -> Iterator[MeshResource[VirtualService]]:
         """Yields the VirtualServices of a listener, by hostname."""
         listener = bound.listener
         routes = [each for kind in listener.kinds for each in self._at[bound.name, Kind(kind)]]
@@ -261,38 +261,38 @@ class _Translator:
 
     def _for_requests(
         self, bound: BoundListener, routes: list[_AtListener]
-    ) -> Iterator[Document[VirtualService]]:
+    ) -> Iterator[MeshResource[VirtualService]]:
         listener = bound.listener
         scheme = "https" if listener.protocol.is_encrypted else "http"
         others = [each.hostname or "*" for each in self._listeners.siblings(bound)]
         own = listener.hostname or "*"
-        by_host: dict[str, list[Document[Route]]] = defaultdict(list)
+        by_host: dict[str, list[MeshResource[Route]]] = defaultdict(list)
         for each in routes:
             for host in each.hosts:
-                by_host[host].append(each.document)
+                by_host[host].append(each.resource)
         for host in dict.fromkeys((*(host for each in routes for host in each.hosts), own)):
             if any(covers(other, host) and covers(own, other) and other != own for other in others):
                 continue  # another listener has a more specific hostname
             attached: dict[bytes, Attached] = {}
             for rank, name in enumerate(_covering_names(host)):
-                for document in by_host.get(name, ()):
-                    validator = BackendValidator(document, self._grants)
+                for resource in by_host.get(name, ()):
+                    validator = BackendValidator(resource, self._grants)
                     found = Attached(validator, 0, rank, scheme, listener.port)
-                    attached.setdefault(document.key, found)
-            documents: list[AnyDocument] = [each.validator.document for each in attached.values()]
+                    attached.setdefault(resource.key, found)
+            resources: list[AnyResource] = [each.validator.resource for each in attached.values()]
             routes_here = http_routes(attached.values())
             if not attached and any(covers(other, host) for other in others):
                 # Otherwise the less specific listener would get these requests.
-                documents, routes_here = [bound.gateway], (no_route(),)
-            if documents:
+                resources, routes_here = [bound.gateway], (no_route(),)
+            if resources:
                 yield _generated_resource(
-                    documents, VirtualService((Host(host),), (bound.name,), routes_here)
+                    resources, VirtualService((Host(host),), (bound.name,), routes_here)
                 )
 
     # ---- in the mesh ---------------------------------------------------------------------------
 
     def _attach_to_service(
-        self, route: Document[Route], parent: Parent, host: Host, field: str
+        self, route: MeshResource[Route], parent: Parent, host: Host, field: str
     ) -> None:
         if route.kind is Kind.UDP_ROUTE:
             text = "sidecars do not proxy UDP; applications send datagrams directly to the service"
@@ -300,7 +300,7 @@ class _Translator:
             return
         port = parent.port
         if parent.section:
-            named = self._services.get(DocumentName(parent.to.namespace, parent.to.name))
+            named = self._services.get(ResourceName(parent.to.namespace, parent.to.name))
             ports = named.spec.ports if named else ()
             port = next((each.number for each in ports if each.name == parent.section), 0)
             if not port or parent.port not in (0, port):
@@ -315,7 +315,9 @@ class _Translator:
         self._record_accepted(route, parent, field, "Accepted")
         self._record_resolved_refs(BackendValidator(route), parent)
 
-    def _record_grpc_conflicts(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
+    def _record_grpc_conflicts(
+        self, host: Host, found: list[tuple[MeshResource[Route], int]]
+    ) -> None:
         """Records a conflict for each HTTPRoute that shares a port with a GRPCRoute."""
         calls = {port: route for route, port in found if route.kind is Kind.GRPC_ROUTE}
         for route, port in found if calls else ():
@@ -327,7 +329,7 @@ class _Translator:
                     ResourceCondition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
                 )
 
-    def _for_callers(self) -> Iterator[Document[VirtualService]]:
+    def _for_callers(self) -> Iterator[MeshResource[VirtualService]]:
         """Yields the VirtualService of each service, for all callers or for one namespace."""
         for (host, namespace), found in self._inside.items():
             self._record_grpc_conflicts(host, found)
@@ -340,7 +342,7 @@ class _Translator:
             yield _generated_resource((route for route, _ in found), routes)
 
 
-def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, ...]:
+def _inside_http(found: list[tuple[MeshResource[Route], int]]) -> tuple[HttpRoute, ...]:
     """Merges the HTTP and gRPC routes of a service. A GRPCRoute overrides all HTTPRoutes on its
     port. If there is neither kind, the TCP and TLS routes also apply to requests."""
     by_kind = {
@@ -362,7 +364,7 @@ def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, .
     return (*http_routes(calls), *ends, *http_routes(requests))
 
 
-def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRoute]:
+def _inside_tcp(found: list[tuple[MeshResource[Route], int]]) -> Iterator[StreamRoute]:
     for route, port in found:
         if route.kind not in _OF_REQUESTS:
             targets = connections_to(BackendValidator(route), route.spec.rules[0])
@@ -376,7 +378,7 @@ def _field_of(rule: Rule, backend_at: int) -> str:
     return "filters" if rule.has_extension else f"backendRefs[{backend_at}]"
 
 
-def _common(bound: BoundListener, route: Document[Route]) -> tuple[str, ...]:
+def _common(bound: BoundListener, route: MeshResource[Route]) -> tuple[str, ...]:
     """Returns the intersection of a listener's and a route's hostnames, keeping the more specific
     of two overlapping names."""
     own = bound.listener.hostname or "*"
@@ -413,15 +415,15 @@ def _merged_annotations(annotations: Iterable[GatewayAnnotations]) -> GatewayAnn
 
 
 def _generated_resource(
-    documents: Iterable[AnyDocument], service: VirtualService
-) -> Document[VirtualService]:
+    resources: Iterable[AnyResource], service: VirtualService
+) -> MeshResource[VirtualService]:
     """Wraps a generated VirtualService in a resource named after its oldest source."""
-    parts = by_age({each.key: each for each in documents}.values())
+    parts = by_age({each.key: each for each in resources}.values())
     first = parts[0]
     annotations = _merged_annotations(
         each.spec.annotations for each in parts if isinstance(each.spec, Route)
     )
-    return Document(
+    return MeshResource(
         first.kind,
         first.name,
         replace(service, annotations=annotations),
@@ -439,7 +441,7 @@ _PARAMETERS: Final = "parametersRef is not supported: remove it, and use flags o
 
 
 def invalid_settings(
-    resources: Sequence[AnyDocument], grants: Grants
+    resources: Sequence[AnyResource], grants: Grants
 ) -> Iterator[ResourceCondition]:
     """Yields a failed condition for each invalid setting outside listeners and routes."""
     for each in of_kind(resources, GatewayClass):
@@ -455,7 +457,7 @@ def invalid_settings(
 
 
 def _of_gateway(
-    gateway: Document[KubernetesGateway], grants: Grants
+    gateway: MeshResource[KubernetesGateway], grants: Grants
 ) -> Iterator[ResourceCondition]:
     if gateway.spec.parameters:
         field = "infrastructure.parametersRef"
@@ -474,6 +476,6 @@ def _of_gateway(
 
 
 def _failed(
-    resource: AnyDocument, type_: str, reason: str, text: str, field: str
+    resource: AnyResource, type_: str, reason: str, text: str, field: str
 ) -> ResourceCondition:
     return ResourceCondition(resource.key, "", type_, False, reason, text, f"spec.{field}")

@@ -20,35 +20,35 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Grantee,
     KubernetesGateway,
 )
-from kvstore.extensions.mesh.model import AnyDocument, Document, of_kind
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, of_kind
+from kvstore.extensions.mesh.names import ResourceName
 
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
 """Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
 _CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))
 
-Encryption: TypeAlias = Mapping[str, Mapping[str, Document[BackendTlsPolicy]]]
+Encryption: TypeAlias = Mapping[str, Mapping[str, MeshResource[BackendTlsPolicy]]]
 """Policies by host and port name. An empty name means all ports."""
 
 
-def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[ResourceCondition]]:
+def encryption_of(resources: Iterable[AnyResource]) -> tuple[Encryption, list[ResourceCondition]]:
     """Indexes the policies, which must be sorted oldest first, and returns their conditions."""
-    found: dict[str, dict[str, Document[BackendTlsPolicy]]] = {}
+    found: dict[str, dict[str, MeshResource[BackendTlsPolicy]]] = {}
     conditions: list[ResourceCondition] = []
-    documents = list(documents)
-    grants = Grants(documents)
-    for document in of_kind(documents, BackendTlsPolicy):
-        conditions += _add_policy(_restricted(document, grants, conditions), found)
+    resources = list(resources)
+    grants = Grants(resources)
+    for resource in of_kind(resources, BackendTlsPolicy):
+        conditions += _add_policy(_restricted(resource, grants, conditions), found)
     return found, conditions
 
 
 def _restricted(
-    document: Document[BackendTlsPolicy], grants: Grants, conditions: list[ResourceCondition]
-) -> Document[BackendTlsPolicy]:
+    resource: MeshResource[BackendTlsPolicy], grants: Grants, conditions: list[ResourceCondition]
+) -> MeshResource[BackendTlsPolicy]:
     """Returns the policy without access to a CA bundle that it may not use."""
-    tls = document.spec.tls
-    grantee = Grantee(GROUP, "BackendTLSPolicy", document.name.namespace)
-    for each in document.spec.authorities:
+    tls = resource.spec.tls
+    grantee = Grantee(GROUP, "BackendTLSPolicy", resource.name.namespace)
+    for each in resource.spec.authorities:
         if (each.group, each.kind) not in _CA_KINDS:
             tls = replace(tls, is_unresolved=True)
         elif not grants.allow(grantee, each):
@@ -58,16 +58,16 @@ def _restricted(
             )
             field = "spec.validation.caCertificateRefs"
             conditions.append(
-                ResourceCondition(document.key, "", RESOLVED, False, "RefNotPermitted", text, field)
+                ResourceCondition(resource.key, "", RESOLVED, False, "RefNotPermitted", text, field)
             )
-    return replace(document, spec=replace(document.spec, tls=tls))
+    return replace(resource, spec=replace(resource.spec, tls=tls))
 
 
 def client_certificates_of(
-    listeners: Iterable[Document[Gateway]], documents: Iterable[AnyDocument]
-) -> dict[DocumentName, Credential]:
+    listeners: Iterable[MeshResource[Gateway]], resources: Iterable[AnyResource]
+) -> dict[ResourceName, Credential]:
     """Returns the client certificate of each translated listener whose Gateway names one."""
-    grants = Grants(documents)
+    grants = Grants(resources)
     found = {}
     for listener in listeners:
         (gateway,) = of_kind(listener.parts, KubernetesGateway)
@@ -82,17 +82,18 @@ def client_certificates_of(
 
 
 def _add_policy(
-    document: Document[BackendTlsPolicy], found: dict[str, dict[str, Document[BackendTlsPolicy]]]
+    resource: MeshResource[BackendTlsPolicy],
+    found: dict[str, dict[str, MeshResource[BackendTlsPolicy]]],
 ) -> Iterator[ResourceCondition]:
-    for at, target in enumerate(document.spec.targets):
+    for at, target in enumerate(resource.spec.targets):
         if target.host is None:
             continue
         by_port = found.setdefault(target.host.name, {})
-        first = by_port.setdefault(target.section, document)
-        is_first, reason, text = first is document, "Accepted", ""
+        first = by_port.setdefault(target.section, resource)
+        is_first, reason, text = first is resource, "Accepted", ""
         if not is_first:
             reason, text = "Conflicted", f"the older {first} targets the same port"
         field = f"spec.targetRefs[{at}]"
         yield ResourceCondition(
-            document.key, str(target.to), ACCEPTED, is_first, reason, text, field
+            resource.key, str(target.to), ACCEPTED, is_first, reason, text, field
         )

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.extensions.mesh.gateway_api.values import Grantee, ReferenceGrant, Referent
-from kvstore.extensions.mesh.model import AnyDocument, of_kind
+from kvstore.extensions.mesh.model import AnyResource, of_kind
 
 
 class Grants:
     """An index of all ReferenceGrants."""
 
-    def __init__(self, documents: Iterable[AnyDocument]) -> None:
+    def __init__(self, resources: Iterable[AnyResource]) -> None:
         self._grants = {
-            (grantee, group, kind, document.name.namespace, name)
-            for document in of_kind(documents, ReferenceGrant)
-            for grantee in document.spec.grantees
-            for group, kind, name in document.spec.to
+            (grantee, group, kind, resource.name.namespace, name)
+            for resource in of_kind(resources, ReferenceGrant)
+            for grantee in resource.spec.grantees
+            for group, kind, name in resource.spec.to
         }
 
     def allow(self, referrer: Grantee, to: Referent) -> bool:

@@ -31,8 +31,8 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Namespace,
     Namespaces,
 )
-from kvstore.extensions.mesh.model import AnyDocument, Document, Kind, of_kind
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_kind
+from kvstore.extensions.mesh.names import ResourceName
 
 _ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
 
@@ -49,21 +49,21 @@ class BoundListener(NamedTuple):
     """A listener together with its Gateway and owner."""
 
     listener: Listener
-    gateway: Document[KubernetesGateway]
-    owner: AnyDocument
+    gateway: MeshResource[KubernetesGateway]
+    owner: AnyResource
     """The resource that defines it: the Gateway or a ListenerSet."""
     is_served: bool = True
     """Whether it is sent to gateways."""
     unresolved: tuple[Unresolved, ...] = ()
 
     @property
-    def name(self) -> DocumentName:
+    def name(self) -> ResourceName:
         """The name of the Istio Gateway that it is translated into."""
         between = [] if self.owner is self.gateway else [str(self.owner.name)]
         parts = (self.gateway.name.name, *between, self.listener.name)
-        return DocumentName(self.gateway.name.namespace, "/".join(parts))
+        return ResourceName(self.gateway.name.namespace, "/".join(parts))
 
-    def as_gateway(self) -> Document[Gateway]:
+    def as_gateway(self) -> MeshResource[Gateway]:
         """Translates the listener into an Istio Gateway."""
         found = self.listener
         server = Server(
@@ -73,7 +73,7 @@ class BoundListener(NamedTuple):
             (GatewayHost(found.hostname or "*"),),
             tls=found.tls,
         )
-        return Document(
+        return MeshResource(
             Kind.KUBERNETES_GATEWAY,
             self.name,
             Gateway((server,), self.gateway.spec.selector),
@@ -89,17 +89,17 @@ _KIND_NAMES: Final = {Kind.KUBERNETES_GATEWAY: "Gateway", Kind.LISTENER_SET: "Li
 class ListenerIndex:
     """An index of all listeners."""
 
-    def __init__(self, documents: Iterable[AnyDocument], grants: Grants) -> None:
+    def __init__(self, resources: Iterable[AnyResource], grants: Grants) -> None:
         self._grants = grants
         self.conditions: list[ResourceCondition] = []
         self.all: list[BoundListener] = []
-        self._by_gateway: dict[DocumentName, list[BoundListener]] = defaultdict(list)
-        self._by_owner: dict[tuple[str, DocumentName], list[BoundListener]] = defaultdict(list)
-        documents = list(documents)
-        self._labels = {it.name.name: it.spec.labels for it in of_kind(documents, Namespace)}
-        sets = of_kind(documents, ListenerSet)
-        for gateway in of_kind(documents, KubernetesGateway):
-            owners: list[Document[KubernetesGateway] | Document[ListenerSet]] = [gateway]
+        self._by_gateway: dict[ResourceName, list[BoundListener]] = defaultdict(list)
+        self._by_owner: dict[tuple[str, ResourceName], list[BoundListener]] = defaultdict(list)
+        resources = list(resources)
+        self._labels = {it.name.name: it.spec.labels for it in of_kind(resources, Namespace)}
+        sets = of_kind(resources, ListenerSet)
+        for gateway in of_kind(resources, KubernetesGateway):
+            owners: list[MeshResource[KubernetesGateway] | MeshResource[ListenerSet]] = [gateway]
             owners += (each for each in sets if self._belongs(each, gateway))
             seen: list[Listener] = []
             for owner in owners:
@@ -110,16 +110,16 @@ class ListenerIndex:
                     self._by_gateway[gateway.name].append(bound)
         self._record_orphans(sets)
 
-    def of(self, kind: str, name: DocumentName) -> list[BoundListener]:
+    def of(self, kind: str, name: ResourceName) -> list[BoundListener]:
         """Returns the listeners of a Gateway or a ListenerSet."""
         return self._by_owner.get((kind, name), [])
 
-    def admits(self, allowed: Namespaces, child: AnyDocument, owner: AnyDocument) -> bool:
+    def admits(self, allowed: Namespaces, child: AnyResource, owner: AnyResource) -> bool:
         """Whether `allowedRoutes` or `allowedListeners` of `owner` admits the child."""
         namespace = child.name.namespace
         return allowed.includes(namespace, owner.name.namespace, self._labels.get(namespace))
 
-    def gateways(self) -> Iterator[Document[Gateway]]:
+    def gateways(self) -> Iterator[MeshResource[Gateway]]:
         """Returns all served listeners as Istio Gateways."""
         return (each.as_gateway() for each in self.all if each.is_served)
 
@@ -133,7 +133,9 @@ class ListenerIndex:
 
     # ---- validation ----------------------------------------------------------------------------
 
-    def _belongs(self, each: Document[ListenerSet], gateway: Document[KubernetesGateway]) -> bool:
+    def _belongs(
+        self, each: MeshResource[ListenerSet], gateway: MeshResource[KubernetesGateway]
+    ) -> bool:
         parent = each.spec.parent
         if (parent.namespace, parent.name) != gateway.name:
             return False
@@ -145,7 +147,7 @@ class ListenerIndex:
             self._record(each, ACCEPTED, is_true=False, reason="NotAllowed", text=text)
         return allowed
 
-    def _record_orphans(self, sets: Iterable[Document[ListenerSet]]) -> None:
+    def _record_orphans(self, sets: Iterable[MeshResource[ListenerSet]]) -> None:
         known = {each.key for each in self.conditions}
         for each in sets:
             if each.key not in known:
@@ -191,18 +193,19 @@ class ListenerIndex:
 
     def _record(
         self,
-        document: AnyDocument,
+        resource: AnyResource,
         type_: str,
         is_true: bool,
         reason: str,
         text: str = "",
         about: str = "",
     ) -> None:
-        self.conditions.append(ResourceCondition(document.key, about, type_, is_true, reason, text))
+        self.conditions.append(ResourceCondition(resource.key, about, type_, is_true, reason, text))
 
 
 def _listeners_of(
-    owner: Document[KubernetesGateway] | Document[ListenerSet], gateway: Document[KubernetesGateway]
+    owner: MeshResource[KubernetesGateway] | MeshResource[ListenerSet],
+    gateway: MeshResource[KubernetesGateway],
 ) -> Iterable[Listener]:
     """Returns the owner's listeners. A ListenerSet inherits the Gateway's client validation."""
     if owner is gateway:

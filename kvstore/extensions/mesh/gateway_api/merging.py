@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.common_types import ONE_MILLION, Match, StringMatch
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
-from kvstore.extensions.mesh.model import AnyDocument, Document, Kind
-from kvstore.extensions.mesh.names import DocumentName, Host
+from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource
+from kvstore.extensions.mesh.names import Host, ResourceName
 from kvstore.extensions.mesh.routing import (
     Abort,
     Destination,
@@ -41,13 +41,13 @@ _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 class BackendValidator:
     """A validator for the backend references of one route."""
 
-    document: Document[Route]
+    resource: MeshResource[Route]
     grants: Grants | None = None
     """None if no grant is needed, as for mesh routes."""
     grantee: Grantee = field(init=False)
 
     def __post_init__(self) -> None:
-        kind, name = self.document.kind, self.document.name
+        kind, name = self.resource.kind, self.resource.name
         object.__setattr__(self, "grantee", Grantee(GROUP, kind, name.namespace))
 
     def problem(self, backend: Backend) -> str:
@@ -85,11 +85,11 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
     entries: list[_MatchEntry] = []
     rules: list[tuple[Attached, Rule]] = []
     for each in attached:
-        document = each.validator.document
-        for at, rule in enumerate(document.spec.rules):
+        resource = each.validator.resource
+        for at, rule in enumerate(resource.spec.rules):
             rules.append((each, rule))
             for match_at, ranked in enumerate(rule.matches):
-                order = (each.host_rank, ranked.rank, *_age(document), at, match_at)
+                order = (each.host_rank, ranked.rank, *_age(resource), at, match_at)
                 match = replace(ranked.match, port=each.port) if each.port else ranked.match
                 entries.append(_MatchEntry(order, len(rules) - 1, match))
     entries.sort(key=lambda entry: entry.order)
@@ -103,26 +103,26 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
     return tuple(found)
 
 
-def _age(document: AnyDocument) -> tuple[int, DocumentName]:
+def _age(resource: AnyResource) -> tuple[int, ResourceName]:
     """Returns the specification's sort key for resources: oldest first, then by name."""
-    return document.age[0], document.name
+    return resource.age[0], resource.name
 
 
 def _build_routes(
     attached: Attached, rule: Rule, matches: tuple[HttpMatch, ...]
 ) -> Sequence[HttpRoute]:
-    validator, annotations = attached.validator, attached.validator.document.spec.annotations
+    validator, annotations = attached.validator, attached.validator.resource.spec.annotations
     mirrors = tuple(
         Mirror(each.backend.target.destination, each.per_million)
         for each in rule.mirrors
         if each.per_million and not validator.problem(each.backend)
     )
     if annotations.limit or annotations.limit_by_address:
-        annotations = replace(annotations, owner=validator.document.key.decode())
+        annotations = replace(annotations, owner=validator.resource.key.decode())
     route = replace(rule.http, match=matches, mirrors=mirrors, annotations=annotations)
     if route.redirect:
         return _redirects(route, route.redirect, attached)
-    status = _UNAVAILABLE if validator.document.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
+    status = _UNAVAILABLE if validator.resource.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
     targets = tuple(each.target for each in rule.backends)
     valid = tuple(each.target for each in rule.backends if not validator.problem(each))
     return (restricted_to(replace(route, route=targets, invalid_backend_status=status), valid),)

@@ -6,7 +6,7 @@ from typing import Final
 
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Parent, Referent
-from kvstore.extensions.mesh.names import Host, Scope, check_document_name, host_of_service
+from kvstore.extensions.mesh.names import Host, Scope, check_resource_name, host_of_service
 from kvstore.extensions.mesh.routing import Destination, Headers, Target
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -23,7 +23,7 @@ _WEIGHT_MAX: Final = 1_000_000
 _ISTIO: Final = "networking.istio.io"
 _NO_HEADERS: Final = Headers()
 
-OBJECT_NAME: Final = Scalar("name", lambda node, _: check_document_name(node.text()))
+OBJECT_NAME: Final = Scalar("name", lambda node, _: check_resource_name(node.text()))
 
 
 def hostname(text: str, *, may_be_pattern: bool = True) -> str:

@@ -31,8 +31,8 @@ from kvstore.extensions.mesh.common_types import (
 )
 from kvstore.extensions.mesh.gateway import Gateway
 from kvstore.extensions.mesh.gateway_selection import serves
-from kvstore.extensions.mesh.model import Document
-from kvstore.extensions.mesh.names import DocumentName, covers
+from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.names import ResourceName, covers
 
 PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
 _HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]
@@ -46,10 +46,10 @@ class TargetGateway(NamedTuple):
     hosts_by_port: _HostsByPort
 
 
-def target_gateways(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, TargetGateway]:
+def target_gateways(gateways: Iterable[MeshResource[Gateway]]) -> dict[ResourceName, TargetGateway]:
     """Returns all Gateways by name. Each input resource is one translated listener."""
-    hosts: dict[DocumentName, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
-    selectors: dict[DocumentName, Labels] = {}
+    hosts: dict[ResourceName, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
+    selectors: dict[ResourceName, Labels] = {}
     for each in gateways:
         name = each.parts[0].name
         selectors[name] = {**GATEWAY_LABELS, **each.spec.selector}
@@ -73,32 +73,32 @@ def _host(name: str) -> StringMatch:
 
 
 def _at(
-    targets: Mapping[DocumentName, TargetGateway], document: Document[PolicyT], labels: Labels
+    targets: Mapping[ResourceName, TargetGateway], resource: MeshResource[PolicyT], labels: Labels
 ) -> TargetGateway | None:
     """Returns the Gateway that a policy targets, if a proxy with these labels serves it."""
-    name = document.spec.selector.get(GATEWAY_NAME)
-    if name is None or matches_labels(document.spec.selector, labels):
+    name = resource.spec.selector.get(GATEWAY_NAME)
+    if name is None or matches_labels(resource.spec.selector, labels):
         return None  # it applies as an ordinary policy, or not at all
-    gateway = DocumentName(document.name.namespace, name)
+    gateway = ResourceName(resource.name.namespace, name)
     found = targets.get(gateway)
     return found if found and serves(labels, gateway, found.selector) else None
 
 
 def tokens_at(
-    targets: Mapping[DocumentName, TargetGateway],
-    documents: Iterable[Document[RequestAuthentication]],
+    targets: Mapping[ResourceName, TargetGateway],
+    resources: Iterable[MeshResource[RequestAuthentication]],
     labels: Labels,
-) -> Iterator[Document[RequestAuthentication]]:
+) -> Iterator[MeshResource[RequestAuthentication]]:
     """Returns the RequestAuthentications that target a Gateway served by this proxy."""
-    return (each for each in documents if _at(targets, each, labels))
+    return (each for each in resources if _at(targets, each, labels))
 
 
 def tokens_by_host(
-    targets: Mapping[DocumentName, TargetGateway],
-    documents: Iterable[Document[RequestAuthentication]],
+    targets: Mapping[ResourceName, TargetGateway],
+    resources: Iterable[MeshResource[RequestAuthentication]],
     labels: Labels,
     ports: Container[int],
-) -> list[tuple[StringMatch, list[Document[RequestAuthentication]]]]:
+) -> list[tuple[StringMatch, list[MeshResource[RequestAuthentication]]]]:
     """Returns the Gateways' hosts on a listener with these port numbers, the most exact first, each
     with the resources that target its Gateway. Only the first host that matches a request applies,
     so that the issuers of one Gateway cannot vouch for requests to another."""
@@ -107,8 +107,8 @@ def tokens_by_host(
         hosts_by_port = gateway.hosts_by_port.items() if gateway else ()
         return [name for port, names in hosts_by_port if port in ports for name in names]
 
-    by_name: dict[str, list[Document[RequestAuthentication]]] = defaultdict(list)
-    for each in documents:
+    by_name: dict[str, list[MeshResource[RequestAuthentication]]] = defaultdict(list)
+    for each in resources:
         for name in hostnames(_at(targets, each, labels)):
             by_name[name].append(each)
     served = (it for name, it in targets.items() if by_name and serves(labels, name, it.selector))
@@ -120,14 +120,14 @@ def tokens_by_host(
 
 
 def rules_at(
-    targets: Mapping[DocumentName, TargetGateway],
-    documents: Iterable[Document[AuthorizationPolicy]],
+    targets: Mapping[ResourceName, TargetGateway],
+    resources: Iterable[MeshResource[AuthorizationPolicy]],
     labels: Labels,
-    others: Iterable[Document[AuthorizationPolicy]],
-) -> Iterator[Document[AuthorizationPolicy]]:
+    others: Iterable[MeshResource[AuthorizationPolicy]],
+) -> Iterator[MeshResource[AuthorizationPolicy]]:
     """Yields the policies that target a Gateway served by this proxy. `others` are the policies
     that apply to the proxy itself."""
-    targeted = [(each, found) for each in documents if (found := _at(targets, each, labels))]
+    targeted = [(each, found) for each in resources if (found := _at(targets, each, labels))]
     allowing = [(each, found) for each, found in targeted if _is_enforced_allow(each)]
     for each, found in targeted:
         # An ALLOW for `*.example.com` must not open `api.example.com` of another Gateway.
@@ -139,14 +139,14 @@ def rules_at(
         )
     if allowing and not any(map(_is_enforced_allow, others)):
         # An ALLOW policy for one Gateway must not deny traffic to the others on the same proxy.
-        document = allowing[0][0]
+        resource = allowing[0][0]
         rest = tuple(_outside([hosts_by_port for _, (_, hosts_by_port) in allowing]))
         # A user's resource cannot have a slash in its name.
-        name = DocumentName(document.name.namespace, f"{document.name.name}/others")
-        yield replace(document, name=name, spec=AuthorizationPolicy(rules=rest), parts=(document,))
+        name = ResourceName(resource.name.namespace, f"{resource.name.name}/others")
+        yield replace(resource, name=name, spec=AuthorizationPolicy(rules=rest), parts=(resource,))
 
 
-def _is_enforced_allow(policy: Document[AuthorizationPolicy]) -> bool:
+def _is_enforced_allow(policy: MeshResource[AuthorizationPolicy]) -> bool:
     return policy.spec.action is Action.ALLOW and not policy.spec.dry_run
 
 

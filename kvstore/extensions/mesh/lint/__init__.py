@@ -1,7 +1,7 @@
 """Warns about configuration that is valid but probably unintended.
 
 `check` analyzes all resources together with the registry's contents. It also repeats the warnings
-that were found while parsing each resource (`Document.remarks`).
+that were found while parsing each resource (`MeshResource.remarks`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.lint.routes import check_routes
 from kvstore.extensions.mesh.lint.rules import check_rules
 from kvstore.extensions.mesh.lint.targets import ClientType, unsupported
 from kvstore.extensions.mesh.lint.warning import LintWarning
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import ServiceView
@@ -29,23 +29,23 @@ __all__ = ("LintWarning", "ClientType", "check", "unsupported")
 
 
 def check(
-    documents: Iterable[AnyDocument], services: Iterable[ServiceView], domain: str = DOMAIN
+    resources: Iterable[AnyResource], services: Iterable[ServiceView], domain: str = DOMAIN
 ) -> list[LintWarning]:
     """Returns the warnings for all active resources, in resource order. `services` must contain
     every registered service."""
-    policies = Policies(documents, Scope(domain=domain))
+    policies = Policies(resources, Scope(domain=domain))
     directory = HostDirectory(policies, services)
-    found = {(each.document.key, each.field, each.text): each for each in _all(policies, directory)}
-    order = {each.key: at for at, each in enumerate(policies.documents)}
-    return sorted(found.values(), key=lambda warning: order[warning.document.key])
+    found = {(each.resource.key, each.field, each.text): each for each in _all(policies, directory)}
+    order = {each.key: at for at, each in enumerate(policies.resources)}
+    return sorted(found.values(), key=lambda warning: order[warning.resource.key])
 
 
 def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
-    for document in policies.documents:
-        for remark in document.remarks:
-            yield LintWarning(document, *remark)
-    for document, remark in policies.notes:
-        yield LintWarning(document, *remark)
+    for resource in policies.resources:
+        for remark in resource.remarks:
+            yield LintWarning(resource, *remark)
+    for resource, remark in policies.notes:
+        yield LintWarning(resource, *remark)
     yield from check_routes(policies, directory)
     yield from check_rules(policies, directory)
     yield from check_entries(policies, directory)

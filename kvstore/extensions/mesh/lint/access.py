@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Match, StringMatc
 from kvstore.extensions.mesh.egress_policy import EgressPolicy
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
-from kvstore.extensions.mesh.model import AnyDocument, Document
+from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import authorization_policies_of
@@ -35,7 +35,7 @@ _ACCOUNT: Final = re.compile(r"[^/]+/ns/([^/]+)/sa/([^/]+)")
 
 def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about security policies."""
-    security_policies: list[Document[_SecurityPolicy]] = [
+    security_policies: list[MeshResource[_SecurityPolicy]] = [
         *policies.peer_authentications,
         *policies.authorization_policies,
         *policies.request_authentications,
@@ -46,11 +46,11 @@ def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintW
             name = "workloadSelector" if isinstance(each.spec, EgressPolicy) else "selector"
             yield LintWarning(each, f"spec.{name}" if each.spec.selector else "", text)
     yield from _check_older(policies)
-    for document in policies.authorization_policies:
-        yield from check_requests(document)
-        for at, rule in enumerate(document.spec.rules):
-            for text in _check_rule(document, rule, directory):
-                yield LintWarning(document, f"spec.rules[{at}]", text)
+    for resource in policies.authorization_policies:
+        yield from check_requests(resource)
+        for at, rule in enumerate(resource.spec.rules):
+            for text in _check_rule(resource, rule, directory):
+                yield LintWarning(resource, f"spec.rules[{at}]", text)
     for found in policies.request_authentications:
         yield from without_keys(found)
         yield from _with_plaintext_keys(found)
@@ -63,18 +63,18 @@ def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintW
             )
 
 
-def without_keys(document: AnyDocument) -> Iterator[LintWarning]:
+def without_keys(resource: AnyResource) -> Iterator[LintWarning]:
     """Yields a warning for each issuer whose signing keys cannot be located."""
-    spec = document.spec
+    spec = resource.spec
     for at, rule in enumerate(spec.jwt_rules if isinstance(spec, RequestAuthentication) else ()):
         if not rule.has_keys:
             text = "cannot verify tokens without the issuer's keys; add jwksUri"
-            yield LintWarning(document, f"spec.jwtRules[{at}]", text)
+            yield LintWarning(resource, f"spec.jwtRules[{at}]", text)
 
 
-def _with_plaintext_keys(document: Document[RequestAuthentication]) -> Iterator[LintWarning]:
+def _with_plaintext_keys(resource: MeshResource[RequestAuthentication]) -> Iterator[LintWarning]:
     """Yields a warning for each issuer whose keys are fetched in plaintext."""
-    for at, rule in enumerate(document.spec.jwt_rules):
+    for at, rule in enumerate(resource.spec.jwt_rules):
         uri = rule.jwks_uri or (rule.issuer if rule.is_discovered else "")
         host = urlsplit(uri).hostname or ""
         if uri.startswith("http:") and not (host == "localhost" or host.startswith("127.")):
@@ -83,26 +83,26 @@ def _with_plaintext_keys(document: Document[RequestAuthentication]) -> Iterator[
                 "the keys are fetched without TLS, so a man-in-the-middle can replace them and "
                 "forge tokens; use https"
             )
-            yield LintWarning(document, f"spec.jwtRules[{at}].{field}", text)
+            yield LintWarning(resource, f"spec.jwtRules[{at}].{field}", text)
 
 
-def _namespace_of(document: AnyDocument) -> str:
+def _namespace_of(resource: AnyResource) -> str:
     """Returns the namespace to which a policy applies, or an empty string for all. A
     PeerAuthentication or Sidecar with a selector applies only in its own namespace."""
-    spec = document.spec
+    spec = resource.spec
     is_local = isinstance(spec, PeerAuthentication | EgressPolicy) and spec.selector
-    is_mesh_wide = document.name.namespace == ROOT_NAMESPACE and not is_local
-    return "" if is_mesh_wide else document.name.namespace
+    is_mesh_wide = resource.name.namespace == ROOT_NAMESPACE and not is_local
+    return "" if is_mesh_wide else resource.name.namespace
 
 
-def _unmatched_selector(document: Document[_SecurityPolicy], directory: HostDirectory) -> str:
+def _unmatched_selector(resource: MeshResource[_SecurityPolicy], directory: HostDirectory) -> str:
     """Returns a warning if a policy selects no instance, or an empty string."""
-    namespace, selector = _namespace_of(document), document.spec.selector
+    namespace, selector = _namespace_of(resource), resource.spec.selector
     if GATEWAY_NAME in selector:
         return ""  # see `gateway_api`
     if directory.matching(namespace, selector):
         return ""
-    effect = _NO_EFFECT if isinstance(document.spec, EgressPolicy) else _PROTECTS_NOTHING
+    effect = _NO_EFFECT if isinstance(resource.spec, EgressPolicy) else _PROTECTS_NOTHING
     candidates = directory.within(namespace)
     where = f"in {namespace}" if namespace else "in any namespace"
     if candidates.workloads:
@@ -116,7 +116,7 @@ def _unmatched_selector(document: Document[_SecurityPolicy], directory: HostDire
 
 
 def _check_older(policies: Policies) -> Iterator[LintWarning]:
-    seen: dict[tuple[str, frozenset[tuple[str, str]]], Document[PeerAuthentication]] = {}
+    seen: dict[tuple[str, frozenset[tuple[str, str]]], MeshResource[PeerAuthentication]] = {}
     for each in policies.peer_authentications:
         key = (each.name.namespace, frozenset(each.spec.selector.items()))
         older = seen.setdefault(key, each)
@@ -126,11 +126,11 @@ def _check_older(policies: Policies) -> Iterator[LintWarning]:
 
 
 def _check_rule(
-    document: Document[AuthorizationPolicy], rule: AuthorizationRule, directory: HostDirectory
+    resource: MeshResource[AuthorizationPolicy], rule: AuthorizationRule, directory: HostDirectory
 ) -> Iterator[str]:
-    denies = document.spec.action is not Action.ALLOW
-    verb = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "checks")
-    for name in _accounts(rule) if document.spec.action is not Action.AUDIT else ():
+    denies = resource.spec.action is not Action.ALLOW
+    verb = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(resource.spec.action, "checks")
+    for name in _accounts(rule) if resource.spec.action is not Action.AUDIT else ():
         service = directory.services.get(name)
         without_identity = (
             [each for each in service.workloads if not each.identity] if service else []
@@ -138,7 +138,7 @@ def _check_rule(
         if service is None:
             yield f"the rule {verb} service {name}, which is not registered"
         elif without_identity:
-            denial = "are denied" if _has_no_http_port(document, directory) else "get a 403"
+            denial = "are denied" if _has_no_http_port(resource, directory) else "get a 403"
             effect = "the rule does not match them" if denies else f"their requests {denial}"
             yield (
                 f"{len(without_identity)} of {len(service.workloads)} instances of {name} have no "
@@ -146,15 +146,17 @@ def _check_rule(
             )
     if not any(operation.is_http for operation in rule.operations):
         return
-    if _has_no_http_port(document, directory):
+    if _has_no_http_port(resource, directory):
         effect = (
-            "never matches" if document.spec.action is Action.ALLOW else "matches every connection"
+            "never matches" if resource.spec.action is Action.ALLOW else "matches every connection"
         )
         yield f"the selected instances have no HTTP port, so the rule {effect}"
 
 
-def _has_no_http_port(document: Document[AuthorizationPolicy], directory: HostDirectory) -> bool:
-    workloads = directory.matching(_namespace_of(document), document.spec.selector)
+def _has_no_http_port(
+    resource: MeshResource[AuthorizationPolicy], directory: HostDirectory
+) -> bool:
+    workloads = directory.matching(_namespace_of(resource), resource.spec.selector)
     ports = {name for each in workloads for name in each.ports}
     return bool(ports) and not any(protocol_of(name).is_http for name in ports)
 
@@ -169,7 +171,7 @@ def _accounts(rule: AuthorizationRule) -> Iterator[ServiceName]:
                 yield ServiceName(found[1], found[2])
 
 
-def _requires_token(found: Document[RequestAuthentication], policies: Policies) -> bool:
+def _requires_token(found: MeshResource[RequestAuthentication], policies: Policies) -> bool:
     """Returns whether any AuthorizationPolicy for the same workloads matches on JWT attributes."""
     for policy in authorization_policies_of(
         policies, found.name.namespace, found.spec.selector or {}
@@ -193,13 +195,13 @@ def _requires_token(found: Document[RequestAuthentication], policies: Policies) 
 _PORT: Final = re.compile(r":[0-9]*$")
 
 
-def check_requests(document: Document[AuthorizationPolicy]) -> Iterator[LintWarning]:
+def check_requests(resource: MeshResource[AuthorizationPolicy]) -> Iterator[LintWarning]:
     """Yields the warnings about one policy."""
-    for at, rule in enumerate(document.spec.rules):
-        for field, patterns in _hosts(rule, document.spec.action):
+    for at, rule in enumerate(resource.spec.rules):
+        for field, patterns in _hosts(rule, resource.spec.action):
             if bypassable := _without_port(patterns):
                 yield LintWarning(
-                    document, f"spec.rules[{at}].{field}", _describe_bypass(bypassable)
+                    resource, f"spec.rules[{at}].{field}", _describe_bypass(bypassable)
                 )
         for field, patterns in _methods(rule):
             lowercase = [each.text for each in patterns if each.text != each.text.upper()]
@@ -209,7 +211,7 @@ def check_requests(document: Document[AuthorizationPolicy]) -> Iterator[LintWarn
                     f"method {format_list(lowercase)} never matches because methods are "
                     f"case-sensitive; use {uppercase}"
                 )
-                yield LintWarning(document, f"spec.rules[{at}].{field}", text)
+                yield LintWarning(resource, f"spec.rules[{at}].{field}", text)
 
 
 def _hosts(rule: AuthorizationRule, action: Action) -> Iterator[tuple[str, Sequence[StringMatch]]]:

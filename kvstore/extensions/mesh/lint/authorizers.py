@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.gateway import Server, ServerTlsMode
 from kvstore.extensions.mesh.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.protocols import sends_greeting
@@ -19,18 +19,18 @@ from kvstore.extensions.mesh.protocols import sends_greeting
 
 def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about authorizers."""
-    for document in policies.authorization_policies:
-        is_custom = document.spec.action is Action.CUSTOM
-        if is_custom and (text := _unusable_provider(document, policies, directory)):
-            yield LintWarning(document, "spec.provider.name", text)
-        elif is_custom and (ports := _greeting_ports(document, policies, directory)):
+    for resource in policies.authorization_policies:
+        is_custom = resource.spec.action is Action.CUSTOM
+        if is_custom and (text := _unusable_provider(resource, policies, directory)):
+            yield LintWarning(resource, "spec.provider.name", text)
+        elif is_custom and (ports := _greeting_ports(resource, policies, directory)):
             text = (
                 f"the server speaks first on port {format_list(map(str, ports))}, so clients can "
-                f"read its greeting before {document.spec.provider} is called; if the greeting is "
+                f"read its greeting before {resource.spec.provider} is called; if the greeting is "
                 "confidential, also restrict the port by principals"
             )
-            yield LintWarning(document, "spec.action", text)
-    settings = policies.settings_document
+            yield LintWarning(resource, "spec.action", text)
+    settings = policies.settings_resource
     for at, each in enumerate(settings.spec.extension_providers if settings else ()):
         if settings and each.authorizer and directory.lookup(each.authorizer.service) is None:
             provider_field = (
@@ -41,10 +41,10 @@ def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[
 
 
 def _unusable_provider(
-    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
+    resource: MeshResource[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> str:
     """Returns a warning if a policy's provider cannot be called, or an empty string."""
-    settings, name = policies.settings, document.spec.provider
+    settings, name = policies.settings, resource.spec.provider
     if settings.authorizer(name) is None:
         providers = [each.name for each in settings.extension_providers if each.authorizer]
         remedy = (
@@ -55,12 +55,12 @@ def _unusable_provider(
         return f"unknown provider {name}, so matching requests are denied; {remedy}"
     if settings.authorizer(name, is_http=False):
         return ""
-    namespace = document.name.namespace
+    namespace = resource.name.namespace
     found = directory.matching(
-        "" if namespace == ROOT_NAMESPACE else namespace, document.spec.selector
+        "" if namespace == ROOT_NAMESPACE else namespace, resource.spec.selector
     )
     ports = {port for each in found for port in each.ports if not protocol_of(port).is_http}
-    if not ports or all(_names_ports(rule.operations) for rule in document.spec.rules):
+    if not ports or all(_names_ports(rule.operations) for rule in resource.spec.rules):
         return ""
     return (
         f"{name} is an HTTP authorizer and cannot check TCP connections, so connections to port "
@@ -70,10 +70,10 @@ def _unusable_provider(
 
 
 def _greeting_ports(
-    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
+    resource: MeshResource[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> list[int]:
     """Returns the policy's TCP ports on which proxies connect before they call the provider."""
-    spec, namespace = document.spec, document.name.namespace
+    spec, namespace = resource.spec, resource.name.namespace
     if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
         return []
     ports: set[tuple[str, int]] = set()

@@ -36,7 +36,7 @@ def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[
     for reference in references:
         # A reference that is not permitted has a condition, which is reported with the others.
         if reference.is_permitted and (error := reference.error):
-            yield LintWarning(reference.document, reference.field, error)
+            yield LintWarning(reference.resource, reference.field, error)
     yield from _check_sharing(references)
 
 
@@ -56,14 +56,14 @@ def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[LintWa
             if directory := _directory_of(reference, gateway):
                 users[gateway.namespace, gateway.id, directory].append(reference)
     for (*_, directory), sharing in users.items():
-        namespaces = {it.credential.namespace or it.document.name.namespace for it in sharing}
+        namespaces = {it.credential.namespace or it.resource.name.namespace for it in sharing}
         if len(namespaces) > 1 and "/" not in directory:
             text = (
                 f"the namespaces {format_list(sorted(namespaces))} share the credential "
                 f"{directory} without a ReferenceGrant; move it to NAMESPACE/{directory}/ under "
                 "--credentials"
             )
-            yield from (LintWarning(each.document, each.field, text) for each in sharing)
+            yield from (LintWarning(each.resource, each.field, text) for each in sharing)
 
 
 def _directory_of(reference: CredentialReference, gateway: RunningGateway) -> str:

@@ -8,7 +8,7 @@ from kvstore.extensions.mesh.common_types import TLS_MODE, Protocol
 from kvstore.extensions.mesh.endpoint_slices import SERVICE_NAME_LABEL, EndpointSlice, targets_of
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.model import Document, of_kind
+from kvstore.extensions.mesh.model import MeshResource, of_kind
 from kvstore.extensions.mesh.names import host_of_service
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.registry_entries import KubernetesService
@@ -20,7 +20,7 @@ _LABELS = "metadata.labels"
 
 def check_endpoint_slices(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about EndpointSlices."""
-    for each in of_kind(policies.documents, EndpointSlice):
+    for each in of_kind(policies.resources, EndpointSlice):
         name = ServiceName(each.name.namespace, each.spec.service)
         service = policies.kubernetes_by_host.get(host_of_service(name, policies.domain).name)
         if not name.service:
@@ -35,7 +35,7 @@ def check_endpoint_slices(policies: Policies, directory: HostDirectory) -> Itera
 
 
 def _check_ports(
-    resource: Document[EndpointSlice], service: Document[KubernetesService]
+    resource: MeshResource[EndpointSlice], service: MeshResource[KubernetesService]
 ) -> Iterator[LintWarning]:
     if resource.spec.endpoints and not resource.spec.ports:
         yield LintWarning(
@@ -53,8 +53,8 @@ def _check_ports(
 
 
 def _check_encryption(
-    resource: Document[EndpointSlice],
-    service: Document[KubernetesService],
+    resource: MeshResource[EndpointSlice],
+    service: MeshResource[KubernetesService],
     policies: Policies,
     directory: HostDirectory,
 ) -> Iterator[LintWarning]:

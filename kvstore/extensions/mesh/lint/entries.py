@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from kvstore.extensions.mesh.common_types import ServicePort, matches_labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
 from kvstore.model.names import ServiceName
@@ -27,24 +27,24 @@ def check_entries(policies: Policies, directory: HostDirectory) -> Iterator[Lint
 
 
 def _check_hosts(
-    document: Document[ServiceEntry], directory: HostDirectory
+    resource: MeshResource[ServiceEntry], directory: HostDirectory
 ) -> Iterator[LintWarning]:
     """Warns if an entry shadows a service: `payment.shop` is a registered service unless an entry
     declares it as a host."""
-    for at, host in enumerate(document.spec.hosts):
+    for at, host in enumerate(resource.spec.hosts):
         service, _, namespace = host.name.partition(".")
         if ServiceName(namespace, service) in directory.services:
             text = (
                 f"{host.name} is also a registered service, which this entry shadows in all "
                 "resources"
             )
-            yield LintWarning(document, f"spec.hosts[{at}]", text)
+            yield LintWarning(resource, f"spec.hosts[{at}]", text)
 
 
 def _check_selector(
-    document: Document[ServiceEntry], directory: HostDirectory
+    resource: MeshResource[ServiceEntry], directory: HostDirectory
 ) -> Iterator[LintWarning]:
-    spec, namespace = document.spec, document.name.namespace
+    spec, namespace = resource.spec, resource.name.namespace
     found = directory.matching(namespace, spec.workload_selector)
     if not found:
         seen = describe_label_values(spec.workload_selector, directory.within(namespace))
@@ -52,44 +52,44 @@ def _check_selector(
             f"selector matches no instance or WorkloadEntry in {namespace}, so requests fail; "
             f"{seen}"
         )
-        yield LintWarning(document, "spec.workloadSelector", text)
+        yield LintWarning(resource, "spec.workloadSelector", text)
     if spec.is_external and (with_identity := [each.id for each in found if each.identity]):
         text = (
             "traffic is plaintext because the hosts are external, although "
             f"{format_list(with_identity)} can use mutual TLS; set location: MESH_INTERNAL"
         )
-        yield LintWarning(document, "spec.location", text)
+        yield LintWarning(resource, "spec.location", text)
 
 
 def _check_workload(
-    document: Document[Endpoint], policies: Policies, directory: HostDirectory
+    resource: MeshResource[Endpoint], policies: Policies, directory: HostDirectory
 ) -> Iterator[LintWarning]:
-    endpoint, namespace = document.spec, document.name.namespace
-    ports = list(_selecting(document, policies))
+    endpoint, namespace = resource.spec, resource.name.namespace
+    ports = list(_selecting(resource, policies))
     app = endpoint.labels.get("app", "")
     if not ports and ServiceName(namespace, app) not in directory.services:
         text = (
             f"entry is unused: no ServiceEntry in {namespace} selects its labels, and service "
             f"{app} is not registered"
         )
-        yield LintWarning(document, "spec.labels", text if app else text.rpartition(",")[0])
+        yield LintWarning(resource, "spec.labels", text if app else text.rpartition(",")[0])
     names = {port.name for each in ports for port in each}
     if ports and (unknown := endpoint.ports.keys() - names):
         text = f"no resource that selects this entry has a port {format_list(sorted(unknown))}"
         yield LintWarning(
-            document, "spec.ports", f"{text}; available ports: {format_list(sorted(names))}"
+            resource, "spec.ports", f"{text}; available ports: {format_list(sorted(names))}"
         )
     if endpoint.address.startswith(_UNIX_PREFIX) and any(len(each) > 1 for each in ports):
         yield LintWarning(
-            document, "spec.address", "the Unix socket receives the traffic of all ports"
+            resource, "spec.address", "the Unix socket receives the traffic of all ports"
         )
 
 
 def _selecting(
-    document: Document[Endpoint], policies: Policies
+    resource: MeshResource[Endpoint], policies: Policies
 ) -> Iterator[tuple[ServicePort, ...]]:
     """Yields the ports of each resource that selects a WorkloadEntry."""
-    labels, namespace = document.spec.labels, document.name.namespace
+    labels, namespace = resource.spec.labels, resource.name.namespace
     for entry in policies.service_entries:
         selector = entry.spec.workload_selector
         if selector and entry.name.namespace == namespace and matches_labels(selector, labels):

@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.gateway_selection import (
 )
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.model import Document, SpecT, qualified_name
+from kvstore.extensions.mesh.model import MeshResource, SpecT, qualified_name
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import hosts_of
@@ -62,13 +62,13 @@ def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
     ]
 
 
-def _user_written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
+def _user_written(resources: Iterable[MeshResource[SpecT]]) -> Iterator[MeshResource[SpecT]]:
     """Yields the user-written resources. Those generated from the Gateway API are checked in
     `gateway_api`."""
-    return (each for each in documents if not each.parts)
+    return (each for each in resources if not each.parts)
 
 
-def serving(gateway: Document[Gateway], running: Sequence[Labels]) -> list[Labels]:
+def serving(gateway: MeshResource[Gateway], running: Sequence[Labels]) -> list[Labels]:
     """Returns the labels of the running gateways that serve a Gateway."""
     return [each for each in running if serves_listeners(each, gateway)]
 
@@ -92,7 +92,7 @@ def why_no_credentials(selector: Labels, server: Server, running: Sequence[Label
 
 
 def _unserved(
-    gateway: Document[Gateway], server: Server, policies: Policies
+    gateway: MeshResource[Gateway], server: Server, policies: Policies
 ) -> Iterator[tuple[int, str]]:
     """Yields the hosts that have no routes of the type that the port needs."""
     if server.tls and server.tls.https_redirect:
@@ -125,7 +125,7 @@ def _route_type(server: Server) -> tuple[str, str]:
 def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[LintWarning]:
     """Warns about port conflicts between Gateways that may share a proxy. The older Gateway
     wins."""
-    seen: list[tuple[Document[Gateway], Server]] = []
+    seen: list[tuple[MeshResource[Gateway], Server]] = []
     for gateway in policies.gateways:
         for at, server in enumerate(gateway.spec.servers):
             for other, first in seen:
@@ -143,7 +143,7 @@ def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Lint
 
 
 def _may_share_proxy(
-    one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]
+    one: MeshResource[Gateway], other: MeshResource[Gateway], running: Sequence[Labels]
 ) -> bool:
     """Returns whether one proxy can serve both Gateways."""
     if running and all(DEDICATED_LABEL in each for each in running):
@@ -190,7 +190,7 @@ def _check_denials(
                 yield LintWarning(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
 
 
-def _check_annotations(service: Document[VirtualService]) -> Iterator[LintWarning]:
+def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWarning]:
     """Warns about annotations that have no effect or that name a nonexistent route."""
     if not service.spec.hosts and service.spec.annotations != NO_ANNOTATIONS:
         text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
@@ -214,14 +214,18 @@ def _check_annotations(service: Document[VirtualService]) -> Iterator[LintWarnin
         yield LintWarning(service, "metadata.annotations", text)
 
 
-def _check_served(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
+def _check_served(
+    service: MeshResource[VirtualService], policies: Policies
+) -> Iterator[LintWarning]:
     gateways = {each.name: each for each in policies.gateways}
     for name in service.spec.gateways:
         if name == MESH or name not in gateways:
             continue
         servers = gateways[name].spec.servers
         for at, host in enumerate(service.spec.hosts):
-            alone = Document(service.kind, service.name, VirtualService((host,)), service.written)
+            alone = MeshResource(
+                service.kind, service.name, VirtualService((host,)), service.written
+            )
             if not any(hosts_of(each, alone) for each in servers):
                 served = dict.fromkeys(own.name for each in servers for own in each.hosts)
                 text = (
@@ -231,7 +235,9 @@ def _check_served(service: Document[VirtualService], policies: Policies) -> Iter
                 yield LintWarning(service, f"spec.hosts[{at}]", text)
 
 
-def _check_prefixes(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
+def _check_prefixes(
+    service: MeshResource[VirtualService], policies: Policies
+) -> Iterator[LintWarning]:
     """Warns about unreachable routes. A gateway merges the VirtualServices of a host, and the
     oldest wins for equal paths."""
     older: dict[str, str] = {}

@@ -14,8 +14,8 @@ from kvstore.extensions.mesh.gateway_selection import why_unserved
 from kvstore.extensions.mesh.lint.gateway import running_gateways, serving, why_no_credentials
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import AnyDocument, Document, by_age, of_kind
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, by_age, of_kind
+from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.extensions.mesh.precedence import (
     authorization_policies_of,
@@ -28,7 +28,7 @@ from kvstore.extensions.mesh.routing import Destination, VirtualService
 
 def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about Gateway API resources."""
-    by_key = {each.key: each for each in policies.documents}
+    by_key = {each.key: each for each in policies.resources}
     for condition in policies.gateway_api.conditions:
         # The cause of a failed `Programmed` condition has its own condition.
         if not condition.is_good and condition.type != PROGRAMMED:
@@ -37,33 +37,35 @@ def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[
         yield from _check_hidden(each, policies)
     yield from _check_shared(policies)
     yield from _check_targets(policies)
-    for route in of_kind(policies.documents, Route):
+    for route in of_kind(policies.resources, Route):
         yield from _check_parents(route, directory)
         yield from _check_backends(route, directory)
         yield from _check_annotations(route)
     yield from _check_listeners(policies, directory)
 
 
-def _of_condition(document: AnyDocument, condition: ResourceCondition) -> LintWarning:
+def _of_condition(resource: AnyResource, condition: ResourceCondition) -> LintWarning:
     """Converts a failed condition to a warning that includes the specification's reason."""
     text = f"{condition.text} ({condition.reason})"
     if condition.field:
-        return LintWarning(document, condition.field, text)
-    if isinstance(document.spec, KubernetesGateway | ListenerSet):
-        for at, listener in enumerate(document.spec.listeners):
+        return LintWarning(resource, condition.field, text)
+    if isinstance(resource.spec, KubernetesGateway | ListenerSet):
+        for at, listener in enumerate(resource.spec.listeners):
             if condition.about == f"listener {listener.name}":
-                return LintWarning(document, f"spec.listeners[{at}]", text)
-    return LintWarning(document, "", text)
+                return LintWarning(resource, f"spec.listeners[{at}]", text)
+    return LintWarning(resource, "", text)
 
 
-def _check_hidden(generated: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
+def _check_hidden(
+    generated: MeshResource[VirtualService], policies: Policies
+) -> Iterator[LintWarning]:
     """Warns about mesh routes that are hidden by another resource for the same service."""
     for host in generated.spec.hosts:
         (namespace,) = generated.spec.export_to
         if namespace == "*" and host.service:
             namespace = host.service.namespace
         for hidden in virtual_service_of(policies, host, Caller(namespace, {})).hidden:
-            if hidden.document is generated and hidden.why.startswith("is hidden"):
+            if hidden.resource is generated and hidden.why.startswith("is hidden"):
                 for part in generated.parts:
                     text = f"ignored for {host}: it {hidden.why}; keep only one of the two"
                     yield LintWarning(part, "spec.parentRefs", text)
@@ -71,7 +73,7 @@ def _check_hidden(generated: Document[VirtualService], policies: Policies) -> It
 
 def _check_shared(policies: Policies) -> Iterator[LintWarning]:
     """Warns about gateway hosts that have both Istio and Gateway API routes."""
-    others: dict[tuple[int, str], AnyDocument] = {}
+    others: dict[tuple[int, str], AnyResource] = {}
     for gateway in policies.gateways if policies.gateway_api.at_gateways else ():
         for server in () if gateway.parts else gateway.spec.servers:
             proxy = Caller(gateway.name.namespace, gateway.spec.selector)
@@ -91,13 +93,13 @@ def _check_shared(policies: Policies) -> Iterator[LintWarning]:
 
 def _check_targets(policies: Policies) -> Iterator[LintWarning]:
     """Warns about security policies that target a nonexistent Gateway."""
-    security_policies: list[Document[AuthorizationPolicy | RequestAuthentication]] = [
+    security_policies: list[MeshResource[AuthorizationPolicy | RequestAuthentication]] = [
         *policies.authorization_policies,
         *policies.request_authentications,
     ]
     for each in security_policies:
         name = each.spec.selector.get(GATEWAY_NAME)
-        if name and DocumentName(each.name.namespace, name) not in policies.target_gateways:
+        if name and ResourceName(each.name.namespace, name) not in policies.target_gateways:
             text = (
                 f"the policy protects nothing: Gateway {name} does not exist in "
                 f"{each.name.namespace}"
@@ -105,7 +107,7 @@ def _check_targets(policies: Policies) -> Iterator[LintWarning]:
             yield LintWarning(each, "spec.selector", text)
 
 
-def _check_parents(route: Document[Route], directory: HostDirectory) -> Iterator[LintWarning]:
+def _check_parents(route: MeshResource[Route], directory: HostDirectory) -> Iterator[LintWarning]:
     for at, parent in enumerate(route.spec.parents):
         if parent.host is None:
             continue
@@ -121,7 +123,7 @@ def _check_parents(route: Document[Route], directory: HostDirectory) -> Iterator
             yield LintWarning(route, f"spec.parentRefs[{at}]", text)
 
 
-def _check_backends(route: Document[Route], directory: HostDirectory) -> Iterator[LintWarning]:
+def _check_backends(route: MeshResource[Route], directory: HostDirectory) -> Iterator[LintWarning]:
     for at, rule in enumerate(route.spec.rules):
         for backend_at, backend in enumerate(rule.backends):
             if not backend.problem:
@@ -153,7 +155,7 @@ def _missing(destination: Destination, directory: HostDirectory, failure: str) -
         yield f"{host} has no port {port}; available ports: {format_list(numbers)}"
 
 
-def _check_annotations(route: Document[Route]) -> Iterator[LintWarning]:
+def _check_annotations(route: MeshResource[Route]) -> Iterator[LintWarning]:
     names = [rule.http.name for rule in route.spec.rules if rule.http.name]
     for name in route.spec.annotations.open_routes:
         if name not in names:

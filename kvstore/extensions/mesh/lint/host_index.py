@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvstore.extensions.mesh.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.endpoint_slices import targets_of
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import workload_entries_of
@@ -69,14 +69,14 @@ class HostDirectory:
         """Returns the services with this name in any namespace."""
         return sorted(name for name in self.services if name.service == service)
 
-    def _of_kubernetes(self, named: Document[KubernetesService]) -> KnownHost:
+    def _of_kubernetes(self, named: MeshResource[KubernetesService]) -> KnownHost:
         spec = named.spec
         if spec.selector:
             return KnownHost(spec.ports, self.matching(named.name.namespace, spec.selector))
         own = self._of_service(spec.host.service) if spec.host.service else None
         return KnownHost(spec.ports, own.workloads if own else ())
 
-    def _of_slices(self, named: Document[KubernetesService]) -> Iterable[Workload]:
+    def _of_slices(self, named: MeshResource[KubernetesService]) -> Iterable[Workload]:
         slices = [each.spec for each in self._policies.endpoint_slices.get(named.name, ())]
         targets = (each for port in named.spec.ports for each in targets_of(slices, port))
         endpoints = as_endpoints(self._policies, named, targets)
@@ -93,7 +93,7 @@ class HostDirectory:
             return KnownHost(service_ports(added), tuple(added)) if added else None
         return KnownHost(service.ports, (*service.workloads, *added))
 
-    def _of_entry(self, entry: Document[ServiceEntry]) -> KnownHost:
+    def _of_entry(self, entry: MeshResource[ServiceEntry]) -> KnownHost:
         spec = entry.spec
         if spec.workload_selector:
             return KnownHost(

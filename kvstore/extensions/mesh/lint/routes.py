@@ -8,7 +8,7 @@ from typing import Final
 from kvstore.extensions.mesh.common_types import is_visible
 from kvstore.extensions.mesh.lint.host_index import HostDirectory, KnownHost
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import Document, of_kind
+from kvstore.extensions.mesh.model import MeshResource, of_kind
 from kvstore.extensions.mesh.names import MESH
 from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.extensions.mesh.precedence import destination_rule_of, virtual_service_of
@@ -25,19 +25,19 @@ _UNSAFE_RETRY_CONDITIONS: Final = frozenset(
 
 def check_routes(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about routes."""
-    for document in of_kind(policies.documents, VirtualService):
-        for field, destination in _destinations(document.spec):
+    for resource in of_kind(policies.resources, VirtualService):
+        for field, destination in _destinations(resource.spec):
             is_http = field.startswith("spec.http")
             failure = _HTTP_FAILURE if is_http else "connections are closed"
             if field.endswith(".mirror"):
                 failure = _MIRROR_FAILURE
-            for text in _check_destination(document, destination, failure, policies, directory):
-                yield LintWarning(document, field, text)
-        for at, route in enumerate(document.spec.http):
-            for name, text in _check_route(document, route, policies):
-                yield LintWarning(document, f"spec.http[{at}].{name}", text)
-        yield from _check_hosts(document, policies, directory)
-        yield from _check_gateways(document, policies)
+            for text in _check_destination(resource, destination, failure, policies, directory):
+                yield LintWarning(resource, field, text)
+        for at, route in enumerate(resource.spec.http):
+            for name, text in _check_route(resource, route, policies):
+                yield LintWarning(resource, f"spec.http[{at}].{name}", text)
+        yield from _check_hosts(resource, policies, directory)
+        yield from _check_gateways(resource, policies)
 
 
 def _destinations(service: VirtualService) -> Iterator[tuple[str, Destination]]:
@@ -56,7 +56,7 @@ def _destinations(service: VirtualService) -> Iterator[tuple[str, Destination]]:
 
 
 def _check_destination(
-    document: Document[VirtualService],
+    resource: MeshResource[VirtualService],
     destination: Destination,
     failure: str,
     policies: Policies,
@@ -71,11 +71,14 @@ def _check_destination(
     if destination.port and numbers and destination.port not in numbers:
         yield f"{host} has no port {destination.port}; available ports: {format_list(numbers)}"
     if destination.subset:
-        yield from _check_subset(document, destination, failure, policies)
+        yield from _check_subset(resource, destination, failure, policies)
 
 
 def _check_subset(
-    document: Document[VirtualService], destination: Destination, failure: str, policies: Policies
+    resource: MeshResource[VirtualService],
+    destination: Destination,
+    failure: str,
+    policies: Policies,
 ) -> Iterator[str]:
     """Checks that the subset is defined for callers in every relevant namespace.
 
@@ -87,11 +90,11 @@ def _check_subset(
     if not known:
         yield f"{host} has no subset {subset}: no DestinationRule defines it; {failure}"
         return
-    namespaces = [document.name.namespace, *(each.name.namespace for _, each in known)]
-    if host.service and is_visible(document.spec.export_to, host.service.namespace):
+    namespaces = [resource.name.namespace, *(each.name.namespace for _, each in known)]
+    if host.service and is_visible(resource.spec.export_to, host.service.namespace):
         namespaces.append(host.service.namespace)
     for namespace in dict.fromkeys(namespaces):
-        rule = destination_rule_of(policies, host, Caller(namespace, {})).document
+        rule = destination_rule_of(policies, host, Caller(namespace, {})).resource
         names = [each.name for each in rule.spec.subsets] if rule else []
         if subset in names:
             continue
@@ -100,7 +103,7 @@ def _check_subset(
             effect = effects.get(failure, "cannot connect")
             text = f"callers in {namespace} {effect} because no DestinationRule applies there"
             yield f"{text}; define subset {subset} in the namespace of {host}"
-        elif namespace == document.name.namespace:
+        elif namespace == resource.name.namespace:
             yield (
                 f"{host} has no subset {subset}; DestinationRule {rule.name} defines: "
                 f"{format_list(names)}"
@@ -110,7 +113,7 @@ def _check_subset(
 
 
 def _check_route(
-    document: Document[VirtualService], route: HttpRoute, policies: Policies
+    resource: MeshResource[VirtualService], route: HttpRoute, policies: Policies
 ) -> Iterator[tuple[str, str]]:
     retried = (
         _UNSAFE_RETRY_CONDITIONS.intersection(route.retries.retry_on) or route.retries.retry_codes
@@ -122,9 +125,9 @@ def _check_route(
         )
         yield "retries", f"{text}idempotent methods, or remove retryOn"
     targets = weighted_targets(route.route)
-    caller = Caller(document.name.namespace, {})
+    caller = Caller(resource.name.namespace, {})
     for target, _ in targets if len(targets) > 1 else ():
-        rule = destination_rule_of(policies, target.destination.host, caller).document
+        rule = destination_rule_of(policies, target.destination.host, caller).resource
         policy = rule.spec.traffic_policy if rule else None
         if rule and policy and policy.load_balancer and policy.load_balancer.consistent_hash:
             text = (
@@ -141,25 +144,25 @@ def _is_safe(route: HttpRoute) -> bool:
 
 
 def _check_hosts(
-    document: Document[VirtualService], policies: Policies, directory: HostDirectory
+    resource: MeshResource[VirtualService], policies: Policies, directory: HostDirectory
 ) -> Iterator[LintWarning]:
-    if MESH not in document.spec.gateways:
+    if MESH not in resource.spec.gateways:
         return
-    caller = Caller(document.name.namespace, {})
-    for at, host in enumerate(document.spec.hosts):
+    caller = Caller(resource.name.namespace, {})
+    for at, host in enumerate(resource.spec.hosts):
         choice = virtual_service_of(policies, host, caller)
-        is_other = choice.document is not None and bool(choice.document.parts)
+        is_other = choice.resource is not None and bool(choice.resource.parts)
         remedy = "keep only one of the two" if is_other else "merge them into one VirtualService"
         for hidden in choice.hidden:
-            if hidden.document.key == document.key and hidden.why.startswith("is hidden"):
+            if hidden.resource.key == resource.key and hidden.why.startswith("is hidden"):
                 text = f"ignored for {host}: it {hidden.why}; {remedy}"
-                yield LintWarning(document, f"spec.hosts[{at}]", text)
+                yield LintWarning(resource, f"spec.hosts[{at}]", text)
         known = directory.lookup(host)
-        if known and document.spec.http and (text := _why_not_http(known)):
+        if known and resource.spec.http and (text := _why_not_http(known)):
             routes = (
-                "the http route has" if len(document.spec.http) == 1 else "the http routes have"
+                "the http route has" if len(resource.spec.http) == 1 else "the http routes have"
             )
-            yield LintWarning(document, "spec.http", f"{host} {text}, so {routes} no effect")
+            yield LintWarning(resource, "spec.http", f"{host} {text}, so {routes} no effect")
 
 
 def _why_not_http(known: KnownHost) -> str:
@@ -173,12 +176,12 @@ def _why_not_http(known: KnownHost) -> str:
 
 
 def _check_gateways(
-    document: Document[VirtualService], policies: Policies
+    resource: MeshResource[VirtualService], policies: Policies
 ) -> Iterator[LintWarning]:
     known = {each.name for each in policies.gateways}
-    for at, name in enumerate(document.spec.gateways):
+    for at, name in enumerate(resource.spec.gateways):
         if name != MESH and name not in known:
             text = f"Gateway {name} does not exist, so these routes are not served there"
             if any(each.parts and each.parts[0].name == name for each in policies.gateways):
                 text = f"{name} is a Gateway API Gateway; attach an HTTPRoute instead"
-            yield LintWarning(document, f"spec.gateways[{at}]", text)
+            yield LintWarning(resource, f"spec.gateways[{at}]", text)

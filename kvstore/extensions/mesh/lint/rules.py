@@ -13,7 +13,7 @@ from kvstore.extensions.mesh.lint.warning import (
     format_list,
     unknown_host,
 )
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import covers, host_of_service
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import peer_authentication_of
@@ -24,19 +24,19 @@ from kvstore.extensions.mesh.workloads import ServiceView, Workload
 def check_rules(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about DestinationRules."""
     yield from _check_older(policies)
-    for document in policies.destination_rules:
-        services = _services(document.spec, directory, policies.domain)
-        known = directory.lookup(document.spec.host)
+    for resource in policies.destination_rules:
+        services = _services(resource.spec, directory, policies.domain)
+        known = directory.lookup(resource.spec.host)
         if known is None and not services:
-            text = unknown_host(document.spec.host, directory)
-            if document.spec.host.is_pattern:
-                text = f"no host matches {document.spec.host}"
-            yield LintWarning(document, "spec.host", text)
+            text = unknown_host(resource.spec.host, directory)
+            if resource.spec.host.is_pattern:
+                text = f"no host matches {resource.spec.host}"
+            yield LintWarning(resource, "spec.host", text)
             continue
         if known is not None and known.workloads is not None:
-            yield from _check_subsets(document, known.workloads)
-            yield from _check_localities(document, known.workloads)
-        yield from _check_tls(document, services, policies)
+            yield from _check_subsets(resource, known.workloads)
+            yield from _check_localities(resource, known.workloads)
+        yield from _check_tls(resource, services, policies)
 
 
 def _services(rule: DestinationRule, directory: HostDirectory, domain: str) -> list[ServiceView]:
@@ -51,19 +51,19 @@ def _services(rule: DestinationRule, directory: HostDirectory, domain: str) -> l
 
 
 def _check_subsets(
-    document: Document[DestinationRule], workloads: tuple[Workload, ...]
+    resource: MeshResource[DestinationRule], workloads: tuple[Workload, ...]
 ) -> Iterator[LintWarning]:
-    for at, subset in enumerate(document.spec.subsets):
+    for at, subset in enumerate(resource.spec.subsets):
         if workloads and not any(matches_labels(subset.labels, each.labels) for each in workloads):
             text = f"subset {subset.name} selects 0 of {len(workloads)} instances"
             seen = describe_label_values(subset.labels, workloads)
-            yield LintWarning(document, f"spec.subsets[{at}].labels", f"{text}; {seen}")
+            yield LintWarning(resource, f"spec.subsets[{at}].labels", f"{text}; {seen}")
 
 
 def _check_localities(
-    document: Document[DestinationRule], workloads: tuple[Workload, ...]
+    resource: MeshResource[DestinationRule], workloads: tuple[Workload, ...]
 ) -> Iterator[LintWarning]:
-    policy = document.spec.traffic_policy
+    policy = resource.spec.traffic_policy
     settings = policy and policy.load_balancer and policy.load_balancer.locality_lb_setting
     for at, each in enumerate(settings.distribute if settings else ()):
         excluded = [workload for workload in workloads if not _gets_any(workload, each)]
@@ -74,7 +74,7 @@ def _check_localities(
                 "localities"
             )
             field = f"spec.trafficPolicy.loadBalancer.localityLbSetting.distribute[{at}]"
-            yield LintWarning(document, field, text)
+            yield LintWarning(resource, field, text)
 
 
 def _gets_any(workload: Workload, distribution: Distribution) -> bool:
@@ -85,20 +85,20 @@ def _gets_any(workload: Workload, distribution: Distribution) -> bool:
 def _check_older(policies: Policies) -> Iterator[LintWarning]:
     """Warns if a namespace has two rules for one host. Their subsets are merged, but their traffic
     policies are not."""
-    seen: dict[tuple[str, str], Document[DestinationRule]] = {}
-    for document in policies.destination_rules:
-        if document.spec.traffic_policy and not document.spec.workload_selector:
-            key = (document.spec.host.name, document.name.namespace)
-            older = seen.setdefault(key, document)
-            if older is not document:
+    seen: dict[tuple[str, str], MeshResource[DestinationRule]] = {}
+    for resource in policies.destination_rules:
+        if resource.spec.traffic_policy and not resource.spec.workload_selector:
+            key = (resource.spec.host.name, resource.name.namespace)
+            older = seen.setdefault(key, resource)
+            if older is not resource:
                 text = f"trafficPolicy is ignored: the older {older.name} has one for the same host"
-                yield LintWarning(document, "spec.trafficPolicy", text)
+                yield LintWarning(resource, "spec.trafficPolicy", text)
 
 
 def _check_tls(
-    document: Document[DestinationRule], services: list[ServiceView], policies: Policies
+    resource: MeshResource[DestinationRule], services: list[ServiceView], policies: Policies
 ) -> Iterator[LintWarning]:
-    policy = document.spec.traffic_policy
+    policy = resource.spec.traffic_policy
     if policy is None or policy.tls is None:
         return
     if policy.tls.mode is ClientTlsMode.ISTIO_MUTUAL:
@@ -110,7 +110,7 @@ def _check_tls(
                 f"{len(without_identity)} of {len(workloads)} instances have no identity, so "
                 f"requests to them fail: {format_list(named)}"
             )
-            yield LintWarning(document, "spec.trafficPolicy.tls.mode", text)
+            yield LintWarning(resource, "spec.trafficPolicy.tls.mode", text)
         is_http = any(port.protocol.is_http for service in services for port in service.ports)
         effect = "get a 503" if is_http else "are reset"
         conflicting_mode, accepted = MutualTls.DISABLE, "only plaintext"
@@ -119,10 +119,10 @@ def _check_tls(
     for service in services:
         for workload in service.workloads:
             found = peer_authentication_of(policies, service.name.namespace, workload.labels)
-            if found.document and found.document.spec.mtls is conflicting_mode:
+            if found.resource and found.resource.spec.mtls is conflicting_mode:
                 text = (
                     f"{service.name.service}.{service.name.namespace} accepts {accepted} "
-                    f"({found.document.name}), so these requests {effect}; remove tls"
+                    f"({found.resource.name}), so these requests {effect}; remove tls"
                 )
-                yield LintWarning(document, "spec.trafficPolicy.tls.mode", text)
+                yield LintWarning(resource, "spec.trafficPolicy.tls.mode", text)
                 break

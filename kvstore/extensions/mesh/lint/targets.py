@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, TypeAlias
 
 from kvstore.extensions.mesh.gateway_api.values import Route
-from kvstore.extensions.mesh.model import AnyDocument, Kind, Remark
+from kvstore.extensions.mesh.model import AnyResource, Kind, Remark
 
 
 class ClientType(StrEnum):
@@ -28,15 +28,15 @@ Limitations: TypeAlias = Mapping[str, str | Mapping[str, str]]
 """The actual behavior by field path, optionally only for values that match a pattern (`x*`)."""
 
 
-def unsupported(document: AnyDocument, target: ClientType) -> list[Remark]:
+def unsupported(resource: AnyResource, target: ClientType) -> list[Remark]:
     """Returns a remark for each part of a resource that a client type does not support."""
-    if isinstance(document.spec, Route) and not any(it.host for it in document.spec.parents):
+    if isinstance(resource.spec, Route) and not any(it.host for it in resource.spec.parents):
         return []  # applies only at gateways
     by_kind = UNSUPPORTED_FIELDS[target]
-    if document.kind in UNSUPPORTED_KINDS[target]:
-        return [Remark("", UNSUPPORTED_KINDS[target][document.kind])]
-    limitations = by_kind.get(document.kind, {})
-    spec = document.written.get("spec", {})
+    if resource.kind in UNSUPPORTED_KINDS[target]:
+        return [Remark("", UNSUPPORTED_KINDS[target][resource.kind])]
+    limitations = by_kind.get(resource.kind, {})
+    spec = resource.written.get("spec", {})
     return [Remark(f"spec.{path}", text) for path, text in _find_unsupported(spec, "", limitations)]
 
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.workloads import Workload, WorkloadIndex
 
@@ -18,7 +18,7 @@ _LIST_ITEMS_MAX: Final = 8
 class LintWarning(NamedTuple):
     """A lint warning."""
 
-    document: AnyDocument
+    resource: AnyResource
     field: str
     """A path such as `spec.http[0].fault`, or empty for the whole resource."""
     text: str
@@ -27,12 +27,12 @@ class LintWarning(NamedTuple):
     def line(self) -> int:
         """The line in the resource's manifest, or 0 if it was not read from a file."""
         path = self.field or "spec"
-        while path and path not in self.document.lines:
+        while path and path not in self.resource.lines:
             path = path[: max(path.rfind("."), path.rfind("["), 0)]
-        return self.document.lines.get(path, 0)
+        return self.resource.lines.get(path, 0)
 
     def __str__(self) -> str:
-        return ": ".join(part for part in (str(self.document), self.field, self.text) if part)
+        return ": ".join(part for part in (str(self.resource), self.field, self.text) if part)
 
 
 def format_list(names: Iterable[object]) -> str:

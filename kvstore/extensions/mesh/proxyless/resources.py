@@ -215,10 +215,10 @@ def server_listener(name: str, context: TranslationContext) -> Listener:
     """Builds the listener for a server at the address in the name. Raises `ValidationError`."""
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
     client, policies, labels = context.client, context.push.policies, context.caller.labels
-    documents = authorization_policies_of(policies, client.namespace, labels)
-    for each in documents:
+    resources = authorization_policies_of(policies, client.namespace, labels)
+    for each in resources:
         context.depend_on(each)
-    rules = rules_of(documents, Inbound(at.port, at, at), sees_tokens=False)
+    rules = rules_of(resources, Inbound(at.port, at, at), sees_tokens=False)
     enforced = [
         each.enforced for each in rules if each.enforced and each.action in _ENFORCED_ACTIONS
     ]

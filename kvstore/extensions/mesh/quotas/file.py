@@ -36,8 +36,8 @@ _DIGEST: Final = re.compile(r"[0-9a-fA-F]{64}")
 def read_callers(content: bytes, source: str, read_key: KeyReader) -> pb.ApplyRequest:
     """Parses the plans and clients in one file. Raises `DocumentError`."""
     found = pb.ApplyRequest()
-    for document in parse_yaml_stream(content, source):
-        fields = Fields(document)
+    for resource in parse_yaml_stream(content, source):
+        fields = Fields(resource)
         for name, node in fields.take("plans", SourceNode.pairs, _NOTHING).items():
             found.plans.append(node.read(partial(_plan, name)))
         for name, node in fields.take("clients", SourceNode.pairs, _NOTHING).items():

@@ -33,7 +33,7 @@ from kvstore.base.strict_yaml import DocumentError, SourceNode
 from kvstore.extensions.mesh.limits import PROBLEMS_MAX
 from kvstore.extensions.mesh.names import Scope
 
-DOCUMENT_VALUES_MAX: Final = 50_000
+RESOURCE_VALUES_MAX: Final = 50_000
 """Maximum number of values in a resource, after expanding YAML aliases."""
 
 ReadValue: TypeAlias = tuple[Any, Any]
@@ -80,7 +80,7 @@ class Reader:
         self.lines: dict[str, int] = {}
         """Line numbers by field path."""
         self.guessed: set[str] = set()
-        """See `Document.guessed`."""
+        """See `MeshResource.guessed`."""
         self._values = 0
 
     def enter(self, node: SourceNode) -> None:
@@ -88,8 +88,8 @@ class Reader:
         small file."""
         self.lines[node.field] = node.line
         self._values += 1
-        if self._values > DOCUMENT_VALUES_MAX:
-            self.reject(node, f"resource has more than {DOCUMENT_VALUES_MAX} values")
+        if self._values > RESOURCE_VALUES_MAX:
+            self.reject(node, f"resource has more than {RESOURCE_VALUES_MAX} values")
             raise ParseLimitError
 
     def reject(self, node: SourceNode, text: object) -> None:

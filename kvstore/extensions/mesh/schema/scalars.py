@@ -13,7 +13,7 @@ from kvstore.base.go_values import parse_duration
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, ONE_MILLION, Match, StringMatch
 from kvstore.extensions.mesh.limits import NUMBER_MAX
-from kvstore.extensions.mesh.names import MESH, DocumentName, Host, check_document_name, parse_host
+from kvstore.extensions.mesh.names import MESH, Host, ResourceName, check_resource_name, parse_host
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     MapOf,
@@ -222,14 +222,14 @@ ADDRESS: Final = Scalar("IP address", _address)
 NETWORK: Final = Scalar("network", _network)
 
 
-def _gateway(node: SourceNode, reader: Reader) -> DocumentName:
+def _gateway(node: SourceNode, reader: Reader) -> ResourceName:
     text = node.text()
     if text == MESH.name:
         return MESH
     namespace, slash, name = text.rpartition("/")
-    return DocumentName(
+    return ResourceName(
         check_label(namespace, "namespace") if slash else reader.scope.namespace,
-        check_document_name(name),
+        check_resource_name(name),
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Labels
-from kvstore.extensions.mesh.names import check_document_name
+from kvstore.extensions.mesh.names import check_resource_name
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -42,7 +42,7 @@ def _target(kind: str, name: str, group: str = "") -> Labels:
     return {_LABELS[group, kind]: name}
 
 
-_NAME: Final = Scalar("name", lambda node, _: check_document_name(node.text()))
+_NAME: Final = Scalar("name", lambda node, _: check_resource_name(node.text()))
 _TARGET: Final = Message(
     "PolicyTargetReference",
     "An object in the policy's namespace.",

@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.apply_plan import (
     warnings,
 )
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.names import Scope, document_key
+from kvstore.extensions.mesh.names import Scope, resource_key
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.kind_permissions import (
@@ -77,25 +77,25 @@ class MeshChanges:
         steps: list[ApplyStep] = []
 
         async def decide(current: CurrentResources) -> NewValues:
-            steps[:] = await self._threads.run(partial(_steps, loaded.documents, current))
+            steps[:] = await self._threads.run(partial(_steps, loaded.resources, current))
             changed = [each for each in steps if each.outcome is not ApplyOutcome.UNCHANGED]
             if request.dry_run:
                 return {}
-            return {each.parsed.document.key: each.parsed.value for each in changed}
+            return {each.parsed.resource.key: each.parsed.value for each in changed}
 
-        keys = [each.document.key for each in loaded.documents]
+        keys = [each.resource.key for each in loaded.resources]
         revision = await self._change(call, keys, decide, writes=not request.dry_run)
         readable = await readable_by(self._catalog, self._config, self._node.users, call.principal)
         return await self._threads.run(lambda: _apply_response(revision, steps, loaded, readable))
 
     async def delete(self, request: pb.DeleteRequest, call: Call) -> pb.DeleteResponse:
         namespace = messages.namespace_of(request.namespace)
-        named = [document_key(*messages.name_of(each, namespace)) for each in request.documents]
+        named = [resource_key(*messages.name_of(each, namespace)) for each in request.documents]
         loaded = await self._load(request, are_new=False)
         if loaded.errors:
             return self._rejected(pb.DeleteResponse(), loaded)
         loaded = await self._permitted(call, loaded._replace(problems=()), writes=True)
-        keys = list(dict.fromkeys([*named, *(each.document.key for each in loaded.documents)]))
+        keys = list(dict.fromkeys([*named, *(each.resource.key for each in loaded.resources)]))
         deleted: list[bytes] = []
 
         async def decide(current: CurrentResources) -> NewValues:
@@ -227,8 +227,8 @@ def _apply_response(
     revision: int, steps: Iterable[ApplyStep], loaded: LoadResult, readable: ReadableSnapshot
 ) -> bytes:
     """Encodes the ApplyResponse, with warnings about likely misconfigurations."""
-    problems = [each for each in loaded.problems if not each.document]
-    problems += warnings(loaded.documents, readable.resources, readable.views(), readable.domain)
+    problems = [each for each in loaded.problems if not each.resource]
+    problems += warnings(loaded.resources, readable.resources, readable.views(), readable.domain)
     return serialize(
         pb.ApplyResponse(
             revision=revision,
@@ -240,7 +240,7 @@ def _apply_response(
 
 
 def _steps(resources: Iterable[ParsedResource], current: CurrentResources) -> list[ApplyStep]:
-    stored = ((each, current[each.document.key]) for each in resources)
+    stored = ((each, current[each.resource.key]) for each in resources)
     return [step_of(each, existing.value if existing else None) for each, existing in stored]
 
 

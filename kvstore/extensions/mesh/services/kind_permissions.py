@@ -14,7 +14,7 @@ from kvstore.extensions.mesh.apply_plan import LoadResult, ParsedResource
 from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.manifest_parser import Problem, decode
 from kvstore.extensions.mesh.model import LATER_KINDS, Kind
-from kvstore.extensions.mesh.names import document_of_key
+from kvstore.extensions.mesh.names import resource_of_key
 from kvstore.extensions.mesh.services.permissions import keys_of_service
 from kvstore.model.names import ServiceName, ValidationError
 from kvstore.registry.catalog_tables import StoredKey
@@ -23,7 +23,7 @@ from kvstore.store.node.users import UserPermissions
 
 def has_later_kinds(loaded: LoadResult) -> bool:
     """Returns whether the manifests contain a Namespace or an EndpointSlice."""
-    return any(each.document.kind in LATER_KINDS for each in loaded.documents)
+    return any(each.resource.kind in LATER_KINDS for each in loaded.resources)
 
 
 def without_denied(
@@ -41,9 +41,9 @@ def without_denied(
     if permissions is None:
         return loaded
     allowed, problems = [], list(loaded.problems)
-    for each in loaded.documents:
-        if denial := _denial(each, permissions, stored.get(each.document.key), writes=writes):
-            text = f"{each.document} is skipped: {denial}"
+    for each in loaded.resources:
+        if denial := _denial(each, permissions, stored.get(each.resource.key), writes=writes):
+            text = f"{each.resource} is skipped: {denial}"
             problems.append(Problem(each.source, 0, "", text, is_warning=True))
         else:
             allowed.append(each)
@@ -57,8 +57,8 @@ def _denial(
     *,
     writes: bool,
 ) -> str:
-    key = parsed.document.key
-    if parsed.document.kind not in LATER_KINDS:
+    key = parsed.resource.key
+    if parsed.resource.kind not in LATER_KINDS:
         return ""
     if not permissions.readable.covers(key, b"") or (
         writes and not permissions.writable.covers(key, b"")
@@ -73,7 +73,7 @@ def slice_denial(
     """Returns why a user may not change an EndpointSlice, or an empty string. A slice directs
     traffic as a registration does, so the user must be allowed to register instances of the
     services that it names before and after the change."""
-    if document_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
+    if resource_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
         return ""
     for service in _services(key, old.value if old else None, new):
         ((prefix, end),) = keys_of_service(service)

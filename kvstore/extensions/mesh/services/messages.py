@@ -13,8 +13,8 @@ from kvstore.extensions.mesh.explain.request import Request, parse_claims
 from kvstore.extensions.mesh.kinds import kind_of
 from kvstore.extensions.mesh.lint import ClientType
 from kvstore.extensions.mesh.manifest_parser import Problem
-from kvstore.extensions.mesh.model import AnyDocument, Kind
-from kvstore.extensions.mesh.names import DocumentName, check_document_name, document_of_key
+from kvstore.extensions.mesh.model import AnyResource, Kind
+from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.model.names import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
@@ -39,20 +39,20 @@ def namespace_of(text: str) -> str:
     return check_label(text or DEFAULT_NAMESPACE, "namespace")
 
 
-def name_of(message: Any, namespace: str) -> tuple[Kind, DocumentName]:
+def name_of(message: Any, namespace: str) -> tuple[Kind, ResourceName]:
     """Returns the kind and name of a resource in a request. Raises ValidationError."""
-    name = DocumentName(namespace_of(message.namespace or namespace), message.name)
-    check_document_name(name.name)
+    name = ResourceName(namespace_of(message.namespace or namespace), message.name)
+    check_resource_name(name.name)
     kind = kind_of(message.kind)
     if kind is Kind.NAMESPACE:
-        name = DocumentName(namespace_of(name.name), name.name)
+        name = ResourceName(namespace_of(name.name), name.name)
     return kind, name
 
 
 # ---- responses ----------------------------------------------------------------------------------
 
 
-def name_message(kind: Kind, name: DocumentName) -> Any:
+def name_message(kind: Kind, name: ResourceName) -> Any:
     """Returns a DocumentName message."""
     return pb.DocumentName(kind=kind, namespace=name.namespace, name=name.name)
 
@@ -60,14 +60,14 @@ def name_message(kind: Kind, name: DocumentName) -> Any:
 def name_of_key(key: bytes) -> Any:
     """Returns the DocumentName message for a resource's key. Raises ValidationError for any other
     key."""
-    kind, name = document_of_key(key)
+    kind, name = resource_of_key(key)
     return name_message(kind_of(kind), name)
 
 
 def _title(text: str) -> Any:
     """Parses a problem's "Kind namespace/name" title into a DocumentName message."""
     kind, _, name = text.partition(" ")
-    return name_message(Kind(kind), DocumentName(*name.split("/"))) if name else None
+    return name_message(Kind(kind), ResourceName(*name.split("/"))) if name else None
 
 
 def problem_message(problem: Problem, target: ClientType | None = None) -> Any:
@@ -78,14 +78,14 @@ def problem_message(problem: Problem, target: ClientType | None = None) -> Any:
         field=problem.field,
         text=problem.text,
         is_warning=problem.is_warning,
-        document=_title(problem.document),
+        document=_title(problem.resource),
         target=target or "",
     )
 
 
 def applied(step: ApplyStep) -> Any:
     """Returns an Applied message."""
-    resource = step.parsed.document
+    resource = step.parsed.resource
     return pb.Applied(
         document=name_message(resource.kind, resource.name),
         outcome=_OUTCOMES[step.outcome],
@@ -143,16 +143,16 @@ def explanation(
         passes=all(each.passes for each in findings),
         findings=[pb.Finding(**each._asdict()) for each in findings],
         ways=map(_route, result.route_summaries),
-        documents=map(_resource_name, result.documents),
+        documents=map(_resource_name, result.resources),
         hidden=[
-            pb.Hidden(document=_resource_name(it.document), why=it.why) for it in result.hidden
+            pb.Hidden(document=_resource_name(it.resource), why=it.why) for it in result.hidden
         ],
         proxies=map(_proxy, proxies),
         verdicts=[pb.Verdict(**each._asdict()) for each in result.verdicts],
     )
 
 
-def _resource_name(resource: AnyDocument) -> Any:
+def _resource_name(resource: AnyResource) -> Any:
     return name_message(resource.kind, resource.name)
 
 

@@ -15,13 +15,13 @@ from typing import Final, NamedTuple
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.push_context import PushContext, RegisteredService, is_in_mesh
 from kvstore.extensions.mesh.kinds import kind_of
-from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument, Kind
+from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource, Kind
 from kvstore.extensions.mesh.names import (
     MESH_PREFIX,
-    DocumentName,
+    ResourceName,
     Scope,
-    document_key,
-    document_of_key,
+    resource_key,
+    resource_of_key,
 )
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.services.config import MeshConfigSource
@@ -50,7 +50,7 @@ def keys_of(kind: Kind | None, namespace: str, name: str) -> KeyRanges:
         return [_prefix_range(MESH_PREFIX)]
     kinds = [kind] if kind else [each for each in Kind if each not in LATER_KINDS]
     if name and namespace:
-        return [(document_key(each, DocumentName(namespace, name)), b"") for each in kinds]
+        return [(resource_key(each, ResourceName(namespace, name)), b"") for each in kinds]
     inner = f"{namespace}/" if namespace else ""
     return [_prefix_range(MESH_PREFIX + f"{each.lower()}/{inner}".encode()) for each in kinds]
 
@@ -76,7 +76,7 @@ def permit_reading(
 def title_of(key: bytes) -> str:
     """Returns a title such as `VirtualService shop/payment`. Raises ValidationError if the key is
     not a resource key."""
-    kind, name = document_of_key(key)
+    kind, name = resource_of_key(key)
     return f"{kind_of(kind)} {name}"
 
 
@@ -84,7 +84,7 @@ def resource_not_found(
     users: Users, principal: Principal | None, catalog: Catalog, key: bytes, title: str = ""
 ) -> EtcdError:
     """Returns the error for a missing resource, suggesting a similar name."""
-    kind, _ = document_of_key(key)
+    kind, _ = resource_of_key(key)
     candidates = {}
     for each in users.readable(principal, catalog.table(MESH_PREFIX).by_key):
         if each.startswith(MESH_PREFIX + f"{kind}/".encode()):
@@ -107,7 +107,7 @@ class _ServiceSnapshot(NamedTuple):
 class ReadableSnapshot(NamedTuple):
     """A snapshot of everything that a user may read. Safe to use from a thread."""
 
-    resources: Sequence[AnyDocument]
+    resources: Sequence[AnyResource]
     policies: Policies | None
     """The policies built from these resources, or None if they have not been built yet."""
     services: Mapping[ServiceName, RegisteredService]
@@ -149,7 +149,7 @@ async def readable_by(
                 await asyncio.sleep(0)
                 count = 0
     vacant = frozenset(name for name in catalog.vacant.names if may_read(permissions, name))
-    resources = snapshot.policies.documents
+    resources = snapshot.policies.resources
     if permissions is None:
         return ReadableSnapshot(resources, snapshot.policies, services, 0, config.domain, vacant)
     readable = set(users.readable(principal, (each.key for each in resources)))

@@ -23,8 +23,8 @@ from kvstore.extensions.mesh.kinds import kind_of
 from kvstore.extensions.mesh.lint import ClientType, LintWarning, check, unsupported
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.manifest_parser import Problem
-from kvstore.extensions.mesh.model import AnyDocument, Kind
-from kvstore.extensions.mesh.names import DocumentName, Scope, document_key
+from kvstore.extensions.mesh.model import AnyResource, Kind
+from kvstore.extensions.mesh.names import ResourceName, Scope, resource_key
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
@@ -97,7 +97,7 @@ class MeshQueries:
         )
         if request.name and not resources:
             assert kind
-            key = document_key(kind, DocumentName(namespace or DEFAULT_NAMESPACE, request.name))
+            key = resource_key(kind, ResourceName(namespace or DEFAULT_NAMESPACE, request.name))
             title = "" if namespace else f"{kind} {request.name} in any namespace"
             raise resource_not_found(self._users, call.principal, self._catalog, key, title)
         if request.with_status:
@@ -114,7 +114,7 @@ class MeshQueries:
             loaded = await self._threads.run(partial(load, files, scope))
             permissions = self._users.permissions(call.principal)
             loaded = without_denied(loaded, permissions, {}, writes=False)
-            keys: KeyRanges = [(each.document.key, b"") for each in loaded.documents]
+            keys: KeyRanges = [(each.resource.key, b"") for each in loaded.resources]
         else:
             loaded = LoadResult((), ())
             namespace = request.namespace and check_label(request.namespace, "namespace")
@@ -183,7 +183,7 @@ def _matching_resources(
 ) -> Iterator[Any]:
     """Yields the resources that match a kind, namespace and name. An empty filter matches
     everything."""
-    resources = {each.key: each for each in snapshot.policies.documents}
+    resources = {each.key: each for each in snapshot.policies.resources}
     for key in sorted(stored):
         name = _name(key)
         own = (name.kind, name.namespace, name.name)
@@ -214,12 +214,12 @@ def _name(key: bytes) -> Any:
 
 def _lint_files(loaded: LoadResult, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
     """Lints manifests. Resources that fail validation are not checked further."""
-    problems = [each for each in loaded.problems if not each.is_warning or not each.document]
-    problems += warnings(loaded.documents, readable.resources, readable.views(), readable.domain)
+    problems = [each for each in loaded.problems if not each.is_warning or not each.resource]
+    problems += warnings(loaded.resources, readable.resources, readable.views(), readable.domain)
     results = [messages.problem_message(each) for each in problems]
-    for parsed in loaded.documents:
-        results += _unsupported_warnings(parsed.document, parsed.source)
-    return len(loaded.documents), _group_by_resource(results)
+    for parsed in loaded.resources:
+        results += _unsupported_warnings(parsed.resource, parsed.source)
+    return len(loaded.resources), _group_by_resource(results)
 
 
 def _lint_stored(namespace: str, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
@@ -227,9 +227,9 @@ def _lint_stored(namespace: str, readable: ReadableSnapshot) -> tuple[int, list[
     resources = [each for each in readable.resources if namespace in ("", each.name.namespace)]
     keys = {each.key for each in resources}
     results = [
-        messages.problem_message(Problem("", 0, it.field, it.text, True, str(it.document)))
+        messages.problem_message(Problem("", 0, it.field, it.text, True, str(it.resource)))
         for it in check(readable.resources, readable.views(), readable.domain)
-        if it.document.key in keys
+        if it.resource.key in keys
     ]
     for resource in resources:
         results += _unsupported_warnings(resource, "")
@@ -241,7 +241,7 @@ def _target_of(proxy: Proxy) -> ClientType:
     return ClientType.GRPC if proxy.agent.lower().startswith("grpc") else ClientType.ENVOY
 
 
-def _unsupported_warnings(resource: AnyDocument, source: str) -> Iterator[Any]:
+def _unsupported_warnings(resource: AnyResource, source: str) -> Iterator[Any]:
     """Yields a warning for each part of a resource that some kind of client does not support."""
     for target in ClientType:
         for remark in unsupported(resource, target):
@@ -340,7 +340,7 @@ class MeshStatus:
         As in Kubernetes, status reflects resources that the user may not read.
         """
         by_key = {
-            document_key(each.name.kind, DocumentName(each.name.namespace, each.name.name)): each
+            resource_key(each.name.kind, ResourceName(each.name.namespace, each.name.name)): each
             for each in messages
             # A resource written after the snapshot has not been evaluated yet.
             if each.name.kind in SCHEMA and each.mod_revision <= snapshot.revision

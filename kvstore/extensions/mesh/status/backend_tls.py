@@ -14,8 +14,8 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Referent,
 )
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, ca_error
-from kvstore.extensions.mesh.model import Document
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.status.context import (
     FALSE,
     Status,
@@ -29,13 +29,13 @@ from kvstore.extensions.mesh.status.gateways import UNVERIFIED
 _ANCESTORS_MAX: Final = 16
 """The specification's limit."""
 
-GatewaysByBackend: TypeAlias = Mapping[str, Mapping[DocumentName, Document[KubernetesGateway]]]
+GatewaysByBackend: TypeAlias = Mapping[str, Mapping[ResourceName, MeshResource[KubernetesGateway]]]
 
 
 def gateways_by_backend(context: StatusContext) -> GatewaysByBackend:
     """Returns the Gateways whose routes lead to each host."""
     translated = context.policies.gateway_api
-    found: dict[str, dict[DocumentName, Document[KubernetesGateway]]] = defaultdict(dict)
+    found: dict[str, dict[ResourceName, MeshResource[KubernetesGateway]]] = defaultdict(dict)
     for bound in translated.listeners:
         for route in translated.attached.get(bound.name, ()):
             for rule in route.spec.rules:
@@ -45,7 +45,7 @@ def gateways_by_backend(context: StatusContext) -> GatewaysByBackend:
 
 
 def policy_status(
-    policy: Document[BackendTlsPolicy], context: StatusContext, gateways: GatewaysByBackend
+    policy: MeshResource[BackendTlsPolicy], context: StatusContext, gateways: GatewaysByBackend
 ) -> Status:
     """Returns the status of a policy. A target that no Gateway routes to is its own ancestor, so
     that errors are visible before the first route exists."""
@@ -56,7 +56,7 @@ def policy_status(
             checks[ancestor] += _target_checks(policy, at, context)
     ancestors = []
     for ancestor, rejections in list(checks.items())[:_ANCESTORS_MAX]:
-        name = DocumentName(ancestor.namespace, ancestor.name)
+        name = ResourceName(ancestor.namespace, ancestor.name)
         gateway = context.gateway_resources[name] if ancestor.group == GROUP else None
         processes = context.processes_of(gateway) if gateway else context.gateways
         resolved = worst(RESOLVED, _references(policy, processes, context))
@@ -73,7 +73,7 @@ def policy_status(
 
 
 def _target_checks(
-    policy: Document[BackendTlsPolicy], at: int, context: StatusContext
+    policy: MeshResource[BackendTlsPolicy], at: int, context: StatusContext
 ) -> Iterator[StatusCondition]:
     target = policy.spec.targets[at]
     yield from context.failures(policy, ACCEPTED, field=f"spec.targetRefs[{at}]")
@@ -86,7 +86,9 @@ def _target_checks(
 
 
 def _references(
-    policy: Document[BackendTlsPolicy], processes: Sequence[RunningGateway], context: StatusContext
+    policy: MeshResource[BackendTlsPolicy],
+    processes: Sequence[RunningGateway],
+    context: StatusContext,
 ) -> Iterator[StatusCondition]:
     yield from context.failures(policy, RESOLVED)
     for each in policy.spec.authorities:

@@ -14,8 +14,8 @@ from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.listeners import BoundListener
 from kvstore.extensions.mesh.gateway_api.values import GatewayClass, KubernetesGateway
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, serving
-from kvstore.extensions.mesh.model import AnyDocument, Document, Kind, of_kind
-from kvstore.extensions.mesh.names import DocumentName, Host
+from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_kind
+from kvstore.extensions.mesh.names import Host, ResourceName
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
 from kvstore.model.names import ServiceName
@@ -80,12 +80,12 @@ class StatusContext:
     @cached_property
     def grants(self) -> Grants:
         """All ReferenceGrants."""
-        return Grants(self.policies.documents)
+        return Grants(self.policies.resources)
 
     @cached_property
-    def gateway_resources(self) -> Mapping[DocumentName, Document[KubernetesGateway]]:
+    def gateway_resources(self) -> Mapping[ResourceName, MeshResource[KubernetesGateway]]:
         """The Gateways by name."""
-        return {each.name: each for each in of_kind(self.policies.documents, KubernetesGateway)}
+        return {each.name: each for each in of_kind(self.policies.resources, KubernetesGateway)}
 
     @cached_property
     def listeners(self) -> Mapping[bytes, Sequence[BoundListener]]:
@@ -100,7 +100,7 @@ class StatusContext:
     def namespace_revisions(self) -> Mapping[str, int]:
         """When the labels or the ReferenceGrants of each namespace were last written."""
         found: dict[str, int] = {}
-        for each in self.policies.documents:
+        for each in self.policies.resources:
             if each.kind in (Kind.NAMESPACE, Kind.REFERENCE_GRANT):
                 namespace = each.name.namespace
                 found[namespace] = max(found.get(namespace, 0), self.revisions.get(each.key, 0))
@@ -108,7 +108,7 @@ class StatusContext:
 
     @cached_property
     def _controllers(self) -> Mapping[str, str]:
-        classes = reversed(of_kind(self.policies.documents, GatewayClass))
+        classes = reversed(of_kind(self.policies.resources, GatewayClass))
         return {each.name.name: each.spec.controller for each in classes}
 
     @cached_property
@@ -120,7 +120,7 @@ class StatusContext:
         return found
 
     def failures(
-        self, resource: AnyDocument, type_: str, *, about: str | None = None, field: str = ""
+        self, resource: AnyResource, type_: str, *, about: str | None = None, field: str = ""
     ) -> list[StatusCondition]:
         """Returns the failed conditions of a type that the translation found, optionally only
         those with this subject or field."""
@@ -135,12 +135,12 @@ class StatusContext:
             return "another resource takes precedence"
         return condition.text
 
-    def controller_of(self, gateway: Document[KubernetesGateway] | None) -> str:
+    def controller_of(self, gateway: MeshResource[KubernetesGateway] | None) -> str:
         """Returns the `controllerName` under which status is reported for a Gateway."""
         class_name = gateway.spec.class_name if gateway else ""
         return self._controllers.get(class_name, CONTROLLER_NAME)
 
-    def processes_of(self, gateway: Document[KubernetesGateway]) -> Sequence[RunningGateway]:
+    def processes_of(self, gateway: MeshResource[KubernetesGateway]) -> Sequence[RunningGateway]:
         """Returns the gateway processes that serve a Gateway."""
         return serving(self.gateways, gateway.name, gateway.spec.selector)
 

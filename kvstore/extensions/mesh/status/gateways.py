@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.gateway_reports import (
     credential_error,
 )
 from kvstore.extensions.mesh.gateway_selection import why_unselected
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.status.context import (
     FALSE,
     TRUE,
@@ -69,7 +69,7 @@ class _ListenerState(NamedTuple):
         return self.accepted.status == TRUE and has_certificates
 
 
-def class_status(resource: Document[GatewayClass], context: StatusContext) -> Status:
+def class_status(resource: MeshResource[GatewayClass], context: StatusContext) -> Status:
     """Returns the status of a GatewayClass."""
     features = (each for group, found in FEATURES.items() if group != "Mesh" for each in found)
     names = sorted(each.name for each in features if each.is_supported)
@@ -79,7 +79,7 @@ def class_status(resource: Document[GatewayClass], context: StatusContext) -> St
     }
 
 
-def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext) -> Status:
+def gateway_status(gateway: MeshResource[KubernetesGateway], context: StatusContext) -> Status:
     """Returns the status of a Gateway."""
     states = [_listener(each, context) for each in context.listeners.get(gateway.key, ())]
     own = [each for each in states if each.bound.owner is gateway]
@@ -117,7 +117,7 @@ def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext)
     }
 
 
-def listener_set_status(resource: Document[ListenerSet], context: StatusContext) -> Status:
+def listener_set_status(resource: MeshResource[ListenerSet], context: StatusContext) -> Status:
     """Returns the status of a ListenerSet."""
     states = [_listener(each, context) for each in context.listeners.get(resource.key, ())]
     accepted = _accepted(states, any(each.is_valid for each in states))
@@ -154,7 +154,9 @@ def _programmed(states: Sequence[_ListenerState]) -> StatusCondition:
 
 
 def _references(
-    gateway: Document[KubernetesGateway], states: Iterable[_ListenerState], context: StatusContext
+    gateway: MeshResource[KubernetesGateway],
+    states: Iterable[_ListenerState],
+    context: StatusContext,
 ) -> Iterator[StatusCondition]:
     yield from context.failures(gateway, RESOLVED, about="")
     if secret := gateway.spec.client_certificate:
@@ -286,7 +288,7 @@ def _revision(bound: BoundListener, context: StatusContext) -> int:
 
 
 def _acknowledged(
-    gateway: Document[KubernetesGateway], revision: int, context: StatusContext
+    gateway: MeshResource[KubernetesGateway], revision: int, context: StatusContext
 ) -> StatusCondition:
     processes = context.processes_of(gateway)
     if not processes:

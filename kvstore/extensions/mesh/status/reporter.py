@@ -13,7 +13,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
     ListenerSet,
     Route,
 )
-from kvstore.extensions.mesh.model import AnyDocument, of_kind
+from kvstore.extensions.mesh.model import AnyResource, of_kind
 from kvstore.extensions.mesh.status.backend_tls import gateways_by_backend, policy_status
 from kvstore.extensions.mesh.status.context import Status, StatusCondition, StatusContext
 from kvstore.extensions.mesh.status.gateways import (
@@ -42,7 +42,7 @@ class StatusReporter:
     ) -> dict[bytes, dict[str, Any]]:
         """Returns the status of the resources whose keys are in `generations`, as JSON. Kinds
         without a status are omitted. `now` is the time in RFC 3339."""
-        resources = context.policies.documents
+        resources = context.policies.resources
         for deleted in self._transitions.keys() - {(it.key, it.created) for it in resources}:
             del self._transitions[deleted]
         requested = [each for each in resources if each.key in generations]
@@ -64,8 +64,8 @@ class StatusReporter:
 
 
 def _statuses(
-    resources: Sequence[AnyDocument], context: StatusContext
-) -> Iterator[tuple[AnyDocument, Status]]:
+    resources: Sequence[AnyResource], context: StatusContext
+) -> Iterator[tuple[AnyResource, Status]]:
     by_backend = cache(lambda: gateways_by_backend(context))
     yield from ((it, class_status(it, context)) for it in of_kind(resources, GatewayClass))
     yield from ((it, gateway_status(it, context)) for it in of_kind(resources, KubernetesGateway))

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED
 from kvstore.extensions.mesh.gateway_api.merging import BackendValidator
 from kvstore.extensions.mesh.gateway_api.values import GROUP, KubernetesGateway, Parent, Route
-from kvstore.extensions.mesh.model import Document, Kind
-from kvstore.extensions.mesh.names import DocumentName, Host, document_key
+from kvstore.extensions.mesh.model import Kind, MeshResource
+from kvstore.extensions.mesh.names import Host, ResourceName, resource_key
 from kvstore.extensions.mesh.policies import Caller
 from kvstore.extensions.mesh.precedence import virtual_service_of
 from kvstore.extensions.mesh.status.context import (
@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.status.context import (
 )
 
 
-def route_status(route: Document[Route], context: StatusContext) -> Status:
+def route_status(route: MeshResource[Route], context: StatusContext) -> Status:
     """Returns the status of a route. Parents of unknown kinds belong to other controllers, and
     get no entry."""
     parents = []
@@ -45,19 +45,19 @@ def route_status(route: Document[Route], context: StatusContext) -> Status:
     return {"parents": parents}
 
 
-def _gateway_of(parent: Parent, context: StatusContext) -> Document[KubernetesGateway] | None:
-    name = DocumentName(parent.to.namespace, parent.to.name)
+def _gateway_of(parent: Parent, context: StatusContext) -> MeshResource[KubernetesGateway] | None:
+    name = ResourceName(parent.to.namespace, parent.to.name)
     if parent.to.kind == "ListenerSet":
-        listeners = context.listeners.get(document_key(Kind.LISTENER_SET, name))
+        listeners = context.listeners.get(resource_key(Kind.LISTENER_SET, name))
         return listeners[0].gateway if listeners else None
     return context.gateway_resources.get(name) if parent.to.kind == "Gateway" else None
 
 
 def _service_checks(
-    route: Document[Route], host: Host, context: StatusContext
+    route: MeshResource[Route], host: Host, context: StatusContext
 ) -> Iterator[StatusCondition]:
     namespace = route.name.namespace
-    winner = virtual_service_of(context.policies, host, Caller(namespace, {})).document
+    winner = virtual_service_of(context.policies, host, Caller(namespace, {})).resource
     if winner and not winner.parts:
         name = str(winner) if context.may_read_all else "a VirtualService"
         yield failed(ACCEPTED, "Conflicted", f"{name} takes precedence for {host}")
@@ -65,7 +65,7 @@ def _service_checks(
 
 
 def _references(validator: BackendValidator, context: StatusContext) -> Iterator[StatusCondition]:
-    route = validator.document
+    route = validator.resource
     for rule in route.spec.rules:
         for backend in (*rule.backends, *(each.backend for each in rule.mirrors)):
             if problem := validator.problem(backend):

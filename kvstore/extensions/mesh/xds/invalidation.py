@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import ANY_ADDRESS, Workload
 from kvstore.extensions.mesh.envoy.translation import traits_of
-from kvstore.extensions.mesh.model import AnyDocument, Document, of_kind
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, of_kind
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE, host_of_service, normalized_host
 from kvstore.extensions.mesh.policies import Policies, SelectorIndex
 from kvstore.extensions.mesh.precedence import any_applies
@@ -44,7 +44,7 @@ class ChangeScope(NamedTuple):
     access: bool
     """Whether authorization or request authentication policies changed, or the stage of a mutual
     TLS rollout."""
-    peer_authentications: Sequence[Document[PeerAuthentication]] = ()
+    peer_authentications: Sequence[MeshResource[PeerAuthentication]] = ()
     """The old and new versions of those that changed."""
     disables_mutual_tls: bool = False
     """Whether any policy disables mutual TLS, before or after the change."""
@@ -57,7 +57,7 @@ class ChangeScope(NamedTuple):
         if not self.peer_authentications:
             return stale
         # One index per namespace, because a lookup scans all policies without a selector.
-        by_namespace: dict[str, list[Document[PeerAuthentication]]] = {}
+        by_namespace: dict[str, list[MeshResource[PeerAuthentication]]] = {}
         for each in self.peer_authentications:
             by_namespace.setdefault(each.name.namespace, []).append(each)
         changed = {name: SelectorIndex(found) for name, found in by_namespace.items()}
@@ -92,13 +92,13 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     Returns None if anything may be affected, because other kinds of resource changed or clients are
     now distinguished by different attributes.
     """
-    old = {each.key: each for each in before.documents}
-    new = {each.key: each for each in after.documents}
+    old = {each.key: each for each in before.resources}
+    new = {each.key: each for each in after.resources}
     touched: dict[type, set[str]] = {VirtualService: set(), DestinationRule: set()}
     regrouped: set[str] = set()
     access = bool(before.mtls_versions or after.mtls_versions)
-    peers: list[Document[PeerAuthentication]] = []
-    entries: list[Document[ServiceEntry]] = []
+    peers: list[MeshResource[PeerAuthentication]] = []
+    entries: list[MeshResource[ServiceEntry]] = []
     for key in old.keys() | new.keys():
         was, now = old.get(key), new.get(key)
         if was == now:
@@ -132,7 +132,7 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
 
 
 def _names_of(
-    entries: Iterable[Document[ServiceEntry]], before: Policies, after: Policies
+    entries: Iterable[MeshResource[ServiceEntry]], before: Policies, after: Policies
 ) -> tuple[frozenset[str], frozenset[str]]:
     """Returns the names whose resolution these entries take part in, and all affected hosts.
 
@@ -156,7 +156,7 @@ def _names_of(
     return frozenset(aliases), frozenset(hosts | aliases)
 
 
-def _hosts_of(resource: AnyDocument) -> Iterable[str]:
+def _hosts_of(resource: AnyResource) -> Iterable[str]:
     """Returns the hosts that a resource applies to. Empty for other kinds and for delegate
     VirtualServices."""
     match resource.spec:

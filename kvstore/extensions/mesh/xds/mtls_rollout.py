@@ -50,10 +50,10 @@ class MtlsRollout:
             self._task = asyncio.create_task(self._run(), name="mutual TLS rollout")
         if not self._active:
             return stored
-        others = [it for it in stored.documents if not isinstance(it.spec, PeerAuthentication)]
-        documents = (*others, *self._active[0].peer_authentications)
+        others = [it for it in stored.resources if not isinstance(it.spec, PeerAuthentication)]
+        resources = (*others, *self._active[0].peer_authentications)
         scope = Scope(domain=stored.domain)
-        return await asyncio.to_thread(Policies, documents, scope, (*self._active, stored))
+        return await asyncio.to_thread(Policies, resources, scope, (*self._active, stored))
 
     async def _run(self) -> None:
         while self._active:

@@ -207,7 +207,7 @@ class XdsStream:
     def _on_ack(self, kind: ResourceType, nacks: Sequence[Nack]) -> None:
         revision, results = self._last_sent.pop(kind)
         for each in nacks:
-            sources = tuple(map(str, results[each.name].documents))
+            sources = tuple(map(str, results[each.name].sources))
             self.nack_sources[Reference(kind, each.name)] = sources
             _LOG.warning(
                 "proxy rejected an xDS update and kept its previous configuration: %s",
@@ -293,8 +293,8 @@ class XdsStream:
         self._member.schedule()
         return entry
 
-    def _release(self, on_drop: Iterable[Reference]) -> None:
-        for reference in on_drop:
+    def _release(self, dropped: Iterable[Reference]) -> None:
+        for reference in dropped:
             self._previous.pop(reference, None)
             entry = self._entries.pop(reference, None)
             if entry is not None:
@@ -378,7 +378,7 @@ class XdsStream:
         self._release([*self._entries])
         # The session's callbacks form reference cycles with this stream.
         kind = SotwSession if self._sotw else DeltaSession
-        self.session = kind(lambda _reference: None, lambda: (), lambda _on_drop: None)
+        self.session = kind(lambda _reference: None, lambda: (), lambda _dropped: None)
         self._member.disconnected(self, results)
 
     # ---- status --------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.extensions.mesh.manifest_parser import ParseResult, read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 
 GROUPS = {
@@ -46,13 +46,13 @@ def document(
     namespace: str = "shop",
     created: int = 0,
     domain: str = DOMAIN,
-) -> AnyDocument:
+) -> AnyResource:
     """Returns a valid resource."""
     from dataclasses import replace
 
     found = reading(kind, spec, name, namespace, domain)
     assert not found.errors, "\n".join(map(str, found.errors))
-    return replace(found.documents[0], created=created)
+    return replace(found.resources[0], created=created)
 
 
 def route(fields: str) -> str:

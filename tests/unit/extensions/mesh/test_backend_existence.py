@@ -45,7 +45,7 @@ def test_registered_services_and_external_names_exist() -> None:
 def test_explain_and_lint_distinguish_missing_and_empty_backends() -> None:
     parents = [{"group": "", "kind": "Service", "name": "web"}]
     split = route("a", rule({"web": 3, "misspelt": 1}), parentRefs=parents)
-    resources = read(yaml.dump_all((service("web"), split)), "f.yaml").documents
+    resources = read(yaml.dump_all((service("web"), split)), "f.yaml").resources
     found = explain(PushContext(Policies(resources), {}), "web", "shop").findings
     empty, missing = (each.text for each in found if "% of requests" in each.text)
     assert empty.endswith("75% of requests get a 503")

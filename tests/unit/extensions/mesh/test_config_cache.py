@@ -7,7 +7,7 @@ from typing import NamedTuple
 from kvstore.extensions.mesh.access import Action, AuthorizationRule, MutualTls
 from kvstore.extensions.mesh.config_cache import ConfigCache
 from kvstore.extensions.mesh.manifest_parser import encode
-from kvstore.extensions.mesh.names import DocumentName
+from kvstore.extensions.mesh.names import ResourceName
 from tests.unit.extensions.mesh.builders import document, route
 
 
@@ -27,7 +27,7 @@ def test_only_changed_resources_are_parsed() -> None:
     assert len(list(cache.read(stored))) == 2
     snapshot = cache.snapshot(9)
     assert snapshot.revision == 9
-    assert [(each.name.name, each.created) for each in snapshot.policies.documents] == [
+    assert [(each.name.name, each.created) for each in snapshot.policies.resources] == [
         ("two", 3),
         ("one", 5),
     ]
@@ -37,8 +37,8 @@ def test_only_changed_resources_are_parsed() -> None:
     assert len(list(cache.read(stored))) == 1
     (only,) = cache.snapshot(11).policies.virtual_services
     assert only.spec.http[0].timeout_ms == 2_000
-    assert only.name == DocumentName("shop", "one")
-    assert len(snapshot.policies.documents) == 2
+    assert only.name == ResourceName("shop", "one")
+    assert len(snapshot.policies.resources) == 2
 
 
 def test_invalid_security_policy_fails_closed() -> None:
@@ -74,7 +74,7 @@ def test_invalid_resource_is_reported_and_others_apply() -> None:
     }
     list(cache.read(stored))
     snapshot = cache.snapshot(8)
-    assert [each.key for each in snapshot.policies.documents] == [ONE.key]
+    assert [each.key for each in snapshot.policies.resources] == [ONE.key]
     assert (
         snapshot.problems[other] == "value is VirtualService shop/one, which does not match its key"
     )

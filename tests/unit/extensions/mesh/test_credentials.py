@@ -10,7 +10,7 @@ import pytest
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import ServiceView, Workload
@@ -18,10 +18,10 @@ from kvstore.model.names import ServiceName
 from tests.support.gateway_api import document
 
 
-def parsed(*resources: dict[str, Any]) -> list[AnyDocument]:
+def parsed(*resources: dict[str, Any]) -> list[AnyResource]:
     reading = read("\n---\n".join(map(json.dumps, resources)), "a.yaml", Scope("shop"))
     assert not reading.errors
-    return list(reading.documents)
+    return list(reading.resources)
 
 
 def gateway(namespace: str) -> dict[str, Any]:

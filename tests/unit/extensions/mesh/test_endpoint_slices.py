@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import decode, encode, read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import ServiceView, Workload
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
@@ -34,17 +34,17 @@ STRICT = document("pa", "mtls: {mode: STRICT}")
 REGISTERED = Instance("shop", "web", "1", "10.9.9.9", {"main": 8080})
 
 
-def resources(*manifests: dict[str, Any]) -> tuple[AnyDocument, ...]:
+def resources(*manifests: dict[str, Any]) -> tuple[AnyResource, ...]:
     reading = read(yaml.dump_all(manifests), "f.yaml")
     assert not reading.errors
-    return reading.documents
+    return reading.resources
 
 
 def addresses(*manifests: dict[str, Any], port: int = 8080, of: Any = None) -> set[str]:
     return endpoint_addresses(HOST, port, *resources(*manifests), of=of or {})
 
 
-def warnings(*configured: AnyDocument, views: tuple[ServiceView, ...] = ()) -> list[str]:
+def warnings(*configured: AnyResource, views: tuple[ServiceView, ...] = ()) -> list[str]:
     return [f"{each.field}: {each.text}" for each in check(configured, views)]
 
 

@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.explain.access import admission
 from kvstore.extensions.mesh.explain.descriptions import describe_subject, format_duration_ms
 from kvstore.extensions.mesh.issuers import format_key_status
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument, of_kind
+from kvstore.extensions.mesh.model import AnyResource, of_kind
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import ISSUERS, Status
@@ -111,7 +111,7 @@ def test_policies_are_combined() -> None:
 
 
 def explain_with(
-    *documents: AnyDocument, called: str = "payment", caller: str = "order"
+    *documents: AnyResource, called: str = "payment", caller: str = "order"
 ) -> Explanation:
     world = PushContext(Policies(documents), SHOP)
     return explain(world, called, "shop", caller)
@@ -330,7 +330,7 @@ def test_jwt_issuers_are_reported() -> None:
         document("ra", "jwtRules: [{issuer: https://login.example.com, jwks: '{\"keys\": []}'}]")
     )
     assert topics(found)["tokens"][1].endswith("verifies tokens from https://login.example.com")
-    assert [str(each) for each in found.documents] == ["RequestAuthentication shop/a"]
+    assert [str(each) for each in found.resources] == ["RequestAuthentication shop/a"]
 
 
 def test_missing_issuer_keys_are_reported() -> None:
@@ -367,10 +367,10 @@ def test_every_field_can_be_explained() -> None:
         text = text.replace(word, value)
     found = read(text, "every_field.yaml", Scope("shop"))
     assert not found.errors
-    hosts = {host for each in found.documents for host in describe_subject(each).split(", ")}
+    hosts = {host for each in found.resources for host in describe_subject(each).split(", ")}
     for host in (host for host in hosts if re.fullmatch(r"[a-z.]+", host)):
         for caller in ("order", "script", ""):
-            explained = explain_with(*found.documents, called=host, caller=caller)
+            explained = explain_with(*found.resources, called=host, caller=caller)
             assert explained.is_known, host
             assert all(each.text.isprintable() for each in explained.findings)
 

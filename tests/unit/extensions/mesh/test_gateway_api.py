@@ -115,7 +115,7 @@ ERRORS = [
 )
 def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading((kind, "a", spec))
-    assert not found.documents
+    assert not found.resources
     assert expected in "\n".join(map(str, found.errors))
 
 
@@ -158,18 +158,18 @@ def test_unattached_route_reports_the_reason(
 ) -> None:
     found = reading(*others, ("HTTPRoute", "a", spec))
     assert not found.errors
-    documents = [replace(each, created=at) for at, each in enumerate(found.documents, 1)]
+    documents = [replace(each, created=at) for at, each in enumerate(found.resources, 1)]
     route = documents[-1]
     conditions = Policies(documents).gateway_api.conditions
     bad = [each for each in conditions if each.key == route.key and not each.is_good]
     assert [each.reason for each in bad] == [each.reason for each in bad if reason in each.reason]
     assert bool(bad) is bool(reason)
     if reason:
-        assert any(reason in each.text for each in check(documents, []) if each.document == route)
+        assert any(reason in each.text for each in check(documents, []) if each.resource == route)
 
 
 def test_resources_are_stored_separately_from_istio_gateways() -> None:
-    found = reading(WEB, ("HTTPRoute", "a", rules(TO))).documents
+    found = reading(WEB, ("HTTPRoute", "a", rules(TO))).resources
     assert [each.key for each in found] == [
         b"/kvstore/mesh/kubernetesgateway/shop/web",
         b"/kvstore/mesh/httproute/shop/a",
@@ -186,10 +186,10 @@ def test_older_resource_wins_across_apis(older: str) -> None:
         ("VirtualService", "a", "{hosts: [payment], http: [{route: [{destination: {host: x}}]}]}"),
     )
     assert not found.errors
-    policies = Policies(replace(each, created=2 - (each.kind == older)) for each in found.documents)
+    policies = Policies(replace(each, created=2 - (each.kind == older)) for each in found.resources)
     host = Host("payment.shop.svc.cluster.local", ServiceName("shop", "payment"))
     choice = virtual_service_of(policies, host, Caller("shop", {}))
-    assert choice.document and choice.document.kind == older
+    assert choice.resource and choice.resource.kind == older
     assert choice.hidden[0].why == f"is hidden by {older} shop/a, which is older"
 
 
@@ -203,7 +203,7 @@ spec:
   targetRefs: [{kind: Service, group: "", name: payment}]
   rules: [{}]
 """
-    (found,) = read(text, "f.yaml").documents
+    (found,) = read(text, "f.yaml").resources
     assert found.written["spec"] == {
         "selector": {"matchLabels": {"app": "payment"}},
         "rules": [{}],

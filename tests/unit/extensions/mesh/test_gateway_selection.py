@@ -41,7 +41,7 @@ def policies() -> Policies:
     ]
     reading = read(ISTIO + yaml.dump_all(resources), "f.yaml", Scope("shop"))
     assert not reading.errors
-    return Policies(reading.documents)
+    return Policies(reading.resources)
 
 
 def dedicated(name: str) -> dict[str, str]:

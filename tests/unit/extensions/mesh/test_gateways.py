@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, clie
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ServiceName, ValidationError
@@ -47,7 +47,7 @@ def gateway(*listen: Any, labels: dict[str, str] | None = None, **more: Any) -> 
 
 
 def build_result(
-    kind: ResourceType, name: str, *documents: AnyDocument, **more: Any
+    kind: ResourceType, name: str, *documents: AnyResource, **more: Any
 ) -> BuildResult:
     of, client = more.get("of", SHOP), more.get("client") or gateway()
     return Translation(Policies(documents), of).build(kind, name, client)
@@ -61,33 +61,33 @@ def as_json(*arguments: Any, **more: Any) -> Any:
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
-def served(spec: str, *, name: str = "edge", created: int = 1) -> AnyDocument:
+def served(spec: str, *, name: str = "edge", created: int = 1) -> AnyResource:
     return document("gw", f"servers: [{spec}]", name, created=created)
 
 
-def web(http: str, *, hosts: str = "a.b.c", name: str = "web", created: int = 1) -> AnyDocument:
+def web(http: str, *, hosts: str = "a.b.c", name: str = "web", created: int = 1) -> AnyResource:
     """Returns a VirtualService for the gateway `edge`."""
     return document(
         "vs", f"hosts: [{hosts}]\ngateways: [edge]\nhttp: [{http}]", name, created=created
     )
 
 
-def annotated(name: str, value: str, spec: str) -> AnyDocument:
+def annotated(name: str, value: str, spec: str) -> AnyResource:
     lines = "\n".join(f"  {line}" for line in spec.split("\n"))
     head = "apiVersion: networking.istio.io/v1\nkind: VirtualService\n"
     meta = f'metadata: {{name: noted, annotations: {{kvstore/{name}: "{value}"}}}}\n'
     found = read(f"{head}{meta}spec:\n{lines}\n", "f", Scope("shop"))
     assert not found.problems, "\n".join(map(str, found.problems))
-    return found.documents[0]
+    return found.resources[0]
 
 
-def hosts(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
+def hosts(*documents: AnyResource, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
     """Returns virtual hosts by their first domain."""
     table = as_json(ResourceType.ROUTES, name, *documents, **more)
     return {each["domains"][0]: each for each in table["virtual_hosts"]}
 
 
-def routes(*documents: AnyDocument, host: str = "a.b.c", **more: Any) -> list[Any]:
+def routes(*documents: AnyResource, host: str = "a.b.c", **more: Any) -> list[Any]:
     """Returns the routes of one host, without their gRPC copies and the one for ambiguous paths."""
     found = hosts(*documents, **more)[host]["routes"]
     return [it for it in found if "grpc" not in it["match"] and it.get("name") != "ambiguous_path"]
@@ -171,7 +171,7 @@ def test_each_service_has_a_built_in_name() -> None:
 @pytest.mark.parametrize(
     "documents", [(), (document("vs", "hosts: [payment]\nhttp: [{" + TO + "}]"),)]
 )
-def test_built_in_name_routes_to_the_main_port(documents: tuple[AnyDocument, ...]) -> None:
+def test_built_in_name_routes_to_the_main_port(documents: tuple[AnyResource, ...]) -> None:
     """This holds even if another port has the default number 80."""
     of = services(instance("payment", 1, "eu/a", ports={"main": 8080, "admin": 80}))
     found = hosts(*documents, of=of)["payment.lb.kvstore.local"]
@@ -246,11 +246,11 @@ def test_upstream_protocol_is_independent_of_the_client() -> None:
 # ---- ports --------------------------------------------------------------------------------------
 
 
-def listener(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> Any:
+def listener(*documents: AnyResource, name: str = "edge|8080", **more: Any) -> Any:
     return as_json(ResourceType.LISTENER, name, *documents, **more)
 
 
-def own(*documents: AnyDocument, **more: Any) -> list[str]:
+def own(*documents: AnyResource, **more: Any) -> list[str]:
     found = Translation(Policies(documents), SHOP).own(more.get("client") or gateway())
     return [each.name for each in found]
 
@@ -345,7 +345,7 @@ def filters(chain: Any) -> dict[str, Any]:
     return {each["name"].removeprefix("envoy.filters.http."): each for each in found}
 
 
-def rules(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
+def rules(*documents: AnyResource, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
     """Returns a route configuration's per-filter settings by filter name."""
     table = as_json(ResourceType.ROUTES, name, *documents, **more)
     found: dict[str, Any] = table.get("typed_per_filter_config", {})
@@ -428,7 +428,7 @@ def secure(tls: str, host: str = "a.b.c", protocol: str = "HTTPS", name: str = "
     return f"{{port: {port}, hosts: ['{host}'], tls: {{{tls}}}}}"
 
 
-def chains(*documents: AnyDocument, **more: Any) -> list[Any]:
+def chains(*documents: AnyResource, **more: Any) -> list[Any]:
     found: list[Any] = listener(*documents, name="edge|8443", **more).get("filter_chains", [])
     return found
 
@@ -665,7 +665,7 @@ def test_tcp_port_gets_its_own_listener() -> None:
     found = build_result(ResourceType.LISTENER, "edge|20000", edge, to, deny)
     cluster = "outbound|5432||database.shop.svc.cluster.local"
     assert [each.name for each in found.refers_to] == [cluster]
-    assert set(map(str, found.documents)) == {"VirtualService shop/a", "AuthorizationPolicy shop/a"}
+    assert set(map(str, found.sources)) == {"VirtualService shop/a", "AuthorizationPolicy shop/a"}
     rules, proxy = listener(edge, to, deny, name="edge|20000")["default_filter_chain"]["filters"]
     assert rules["name"] == "envoy.filters.network.rbac"
     assert proxy["typed_config"]["cluster"] == cluster
@@ -696,7 +696,7 @@ def test_terminated_tls_is_routed_by_sni() -> None:
     port = "{number: 9443, name: db, protocol: TLS}"
     edge = served(f"{{port: {port}, hosts: ['*.b.c'], tls: {{mode: SIMPLE, {FILES}}}}}")
 
-    def to(service: str, host: str, created: int) -> AnyDocument:
+    def to(service: str, host: str, created: int) -> AnyResource:
         spec = f"hosts: ['{host}']\ngateways: [edge]\ntcp: [{{route: [{{destination: {{host: "
         return document("vs", f"{spec}{service}}}}}]}}]", service, created=created)
 

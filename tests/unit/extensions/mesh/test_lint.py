@@ -272,7 +272,7 @@ def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
     found = check(resources, SERVICES)
     assert any(expected in each.text for each in found), "\n".join(map(str, found))
     warning = next(each for each in found if expected in each.text)
-    assert warning.document in resources
+    assert warning.resource in resources
     assert warning.line >= 4 or not warning.field
 
 
@@ -316,7 +316,7 @@ metadata: {{name: a, annotations: {{kvstore/open: "prices, prizes"}}}}
 spec: {{hosts: [payment], http: [{{name: prices, {TO}}}]}}
 """
     found = read(f"apiVersion: networking.istio.io/v1\n{text}", "f", Scope("shop"))
-    (warning,) = check(found.documents, SERVICES)
+    (warning,) = check(found.resources, SERVICES)
     assert "unknown route prizes; named routes: prices" in str(warning)
 
 
@@ -327,7 +327,7 @@ metadata: {{name: a, annotations: {{kvstore/open: "false"}}}}
 spec: {{http: [{{{TO}}}]}}
 """
     found = read(f"apiVersion: networking.istio.io/v1\n{text}", "f", Scope("shop"))
-    (warning,) = check(found.documents, SERVICES)
+    (warning,) = check(found.resources, SERVICES)
     assert "set them on the one that delegates to it" in str(warning)
 
 
@@ -394,12 +394,12 @@ metadata: {name: a}
 spec: {host: "*.shop.svc.example.org"}
 """
     found = read(text, "f.yaml", Scope("shop", "example.org"))
-    assert check(found.documents, SERVICES, "example.org") == []
-    assert [each.text for each in check(found.documents, SERVICES)] == [
+    assert check(found.resources, SERVICES, "example.org") == []
+    assert [each.text for each in check(found.resources, SERVICES)] == [
         "no host matches *.shop.svc.example.org"
     ]
     default = read(text.replace("example.org", "cluster.local"), "f", Scope("shop", "example.org"))
-    assert default.documents[0].spec == found.documents[0].spec
+    assert default.resources[0].spec == found.resources[0].spec
 
 
 def test_instance_labels() -> None:
@@ -429,7 +429,7 @@ kind: VirtualService
 metadata: {{name: a, annotations: {{kvstore/limit: 5/second{opened}}}}}
 spec: {{hosts: [payment], http: [{{name: prices, {TO}}}]}}
 """
-    found = check(read(text, "f", Scope("shop")).documents, SERVICES)
+    found = check(read(text, "f", Scope("shop")).resources, SERVICES)
     assert ["mark those with kvstore/open" in str(each) for each in found] == [True] * count
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore.extensions.mesh.access import Action, MutualTls
 from kvstore.extensions.mesh.common_types import Match, Protocol, StringMatch
 from kvstore.extensions.mesh.manifest_parser import decode, encode, read
-from kvstore.extensions.mesh.names import DocumentName, Scope
+from kvstore.extensions.mesh.names import ResourceName, Scope
 from kvstore.extensions.mesh.registry_entries import Resolution, lookup_of
 from kvstore.extensions.mesh.routing import (
     Destination,
@@ -131,7 +131,7 @@ http:
     )
     assert second.query_params == {"debug": StringMatch(Match.EXACT, "")}
     assert second.claims == {("realm", "role"): StringMatch(Match.EXACT, "admin")}
-    assert second.gateways == (DocumentName("shop", "edge"),)
+    assert second.gateways == (ResourceName("shop", "edge"),)
 
 
 def test_rewrites_redirects_headers_and_cors() -> None:
@@ -184,13 +184,13 @@ rules:
 def test_no_rules_differs_from_an_empty_rule() -> None:
     text = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: a}\n"
     for spec in ("", "spec:\n", "spec: {}\n"):
-        (found,) = read(text + spec, "f").documents
+        (found,) = read(text + spec, "f").resources
         assert found.spec.rules == ()
     match_all = document("ap", "rules: [{}]").spec.rules
     assert len(match_all) == 1
     assert not match_all[0].sources
     dry = text.replace("{name: a}", "{name: a, annotations: {istio.io/dry-run: 'true'}}")
-    assert read(dry, "f").documents[0].spec.dry_run
+    assert read(dry, "f").resources[0].spec.dry_run
 
 
 def test_external_hosts() -> None:
@@ -305,7 +305,7 @@ spec: {mtls: {mode: PERMISSIVE}}
 )
 def test_file_with_several_resources(content: bytes) -> None:
     found = read(content, "all.yaml", Scope("shop"))
-    assert list(map(str, found.documents)) == [
+    assert list(map(str, found.resources)) == [
         "PeerAuthentication shop/default",
         "PeerAuthentication other/default",
     ]
@@ -332,7 +332,7 @@ def test_unrelated_kinds_are_skipped_with_a_warning(version: str, kind: str) -> 
     text = f"apiVersion: {version}\nkind: {kind}\nmetadata: {{generateName: a-}}\ndata: 1\n---\n"
     own = "apiVersion: security.istio.io/v1\nkind: PeerAuthentication\nmetadata: {name: a}\n"
     found = read(text + own, "f")
-    assert list(map(str, found.documents)) == ["PeerAuthentication default/a"]
+    assert list(map(str, found.resources)) == ["PeerAuthentication default/a"]
     (skipped,) = found.problems
     assert skipped.is_warning
     assert skipped.text.startswith(f"skipped {kind} ({version})")
@@ -352,7 +352,7 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
         },
         indent="\t",
     )
-    (found,) = read(text, "a.json").documents
+    (found,) = read(text, "a.json").resources
     assert found.spec.traffic_policy.outlier_detection.consecutive5xx_errors == 7
     assert found.written["metadata"]["annotations"] == {"note": "😀"}
     assert found.written["spec"]["trafficPolicy"] == {
@@ -469,7 +469,7 @@ def test_stored_resource_must_match_its_key() -> None:
 
 
 def test_warnings_are_attached_to_the_resource() -> None:
-    found = reading("vs", route("fault: {abort: {httpStatus: 503}}")).documents[0]
+    found = reading("vs", route("fault: {abort: {httpStatus: 503}}")).resources[0]
     assert found.remarks[0].field == "spec.http[0].fault.abort"
     assert found.lines["spec.http[0].fault.abort"] == 6
     assert Mirror(found.spec.http[0].route[0].destination).per_million == 1_000_000

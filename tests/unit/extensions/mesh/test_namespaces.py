@@ -58,7 +58,7 @@ def test_selectors_admit_routes_and_listener_sets_by_label(selector: str, expect
         )
     reading = read("\n---\n".join(manifests), "a.yaml")
     assert not reading.errors
-    translated = Policies(reading.documents).gateway_api
+    translated = Policies(reading.resources).gateway_api
     routes = {part.name.namespace for each in translated.at_gateways for part in each.parts}
     sets = {part.name.namespace for each in translated.gateways for part in each.parts[1:]}
     assert routes == sets == set(expected.split())
@@ -66,7 +66,7 @@ def test_selectors_admit_routes_and_listener_sets_by_label(selector: str, expect
 
 def test_a_namespace_has_one_key_wherever_it_is_applied() -> None:
     manifest = "{apiVersion: v1, kind: Namespace, metadata: {name: shop, namespace: other}}"
-    (namespace,) = read(manifest, "a.yaml").documents
+    (namespace,) = read(manifest, "a.yaml").resources
     assert namespace.key == b"/kvstore/mesh/namespace/shop/shop"
     assert namespace.written["metadata"] == {"name": "shop"}
     assert decode(namespace.key, encode(namespace)) == namespace
@@ -83,4 +83,4 @@ def test_files_may_repeat_a_namespace() -> None:
         ):
             loaded = load(files, Scope())
             assert [each.is_warning for each in loaded.problems] == [True] * warnings
-            assert [b"team" in each.value for each in loaded.documents] == [last is labelled]
+            assert [b"team" in each.value for each in loaded.resources] == [last is labelled]

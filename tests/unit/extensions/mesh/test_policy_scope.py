@@ -8,7 +8,7 @@ from kvstore.extensions.mesh.access import Action, MutualTls
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.explain.rules import Attributes, evaluate, matches
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import (
@@ -42,7 +42,7 @@ def test_a_newer_peer_authentication_of_the_same_scope_can_only_set_strict(
     assert mutual_tls_of(policies, "shop", {"app": "payment"}, 9090) is MutualTls.DISABLE
 
 
-def gateway(name: str, hostname: str, port: int = 80) -> AnyDocument:
+def gateway(name: str, hostname: str, port: int = 80) -> AnyResource:
     named = f", hostname: '{hostname}'" if hostname else ""
     text = f"""
 apiVersion: gateway.networking.k8s.io/v1
@@ -50,11 +50,11 @@ kind: Gateway
 metadata: {{name: {name}}}
 spec: {{gatewayClassName: any, listeners: [{{name: a, port: {port}, protocol: HTTP{named}}}]}}
 """
-    (found,) = read(text, "gateway.yaml", Scope("shop")).documents
+    (found,) = read(text, "gateway.yaml", Scope("shop")).resources
     return found
 
 
-def targeting(kind: str, name: str, spec: str) -> AnyDocument:
+def targeting(kind: str, name: str, spec: str) -> AnyResource:
     target = f"{{group: gateway.networking.k8s.io, kind: Gateway, name: {name}}}"
     return document(kind, f"targetRefs: [{target}]\n{spec}", name)
 

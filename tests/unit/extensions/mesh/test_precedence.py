@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.extensions.mesh.access import MutualTls
 from kvstore.extensions.mesh.merging import traffic_policy_of
-from kvstore.extensions.mesh.names import DocumentName, Host, Scope, host_of_service, parse_host
+from kvstore.extensions.mesh.names import Host, ResourceName, Scope, host_of_service, parse_host
 from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.extensions.mesh.precedence import (
     authorization_policies_of,
@@ -28,7 +28,7 @@ TO = "route: [{destination: {host: payment}}]"
 
 
 def reasons(hidden: tuple) -> list[str]:  # type: ignore[type-arg]
-    return [f"{each.document.name} {each.why}" for each in hidden]
+    return [f"{each.resource.name} {each.why}" for each in hidden]
 
 
 # ---- VirtualServices ----------------------------------------------------------------------------
@@ -39,12 +39,12 @@ def test_only_the_oldest_virtual_service_applies() -> None:
     younger = document("vs", route("name: b"), "a", created=6)
     unstored = document("vs", route("name: c"), "b")
     found = virtual_service_of(Policies([unstored, younger, older]), PAYMENT, ORDER)
-    assert found.document == older
+    assert found.resource == older
     assert reasons(found.hidden) == [
         "shop/a is hidden by shop/z, which is older",
         "shop/b is hidden by shop/z, which is older",
     ]
-    assert virtual_service_of(Policies([younger]), PAYMENT, ORDER).document == younger
+    assert virtual_service_of(Policies([younger]), PAYMENT, ORDER).resource == younger
 
 
 def test_exact_hosts_and_private_resources_take_precedence() -> None:
@@ -55,13 +55,13 @@ def test_exact_hosts_and_private_resources_take_precedence() -> None:
     private = document("vs", route("name: a") + "\nexportTo: [.]", "private", created=3)
     policies = Policies([wide, public, private])
     found = virtual_service_of(policies, PAYMENT, ORDER)
-    assert found.document == private
+    assert found.resource == private
     assert reasons(found.hidden) == [
         "shop/public is hidden by shop/private, which is exported specifically to shop",
         "shop/wide is hidden by shop/private, which has a more specific host",
     ]
     found = virtual_service_of(policies, PAYMENT, CART)
-    assert found.document == public
+    assert found.resource == public
     assert "shop/private is not exported to cart" in reasons(found.hidden)
 
 
@@ -86,10 +86,10 @@ http:
     assert names(ORDER) == ["order", "port", "all"]
     assert names(ORDER, 8080) == ["order", "all"]
     assert names(CART, 8080) == ["cart", "all"]
-    edge = Caller("edge", {}, DocumentName("shop", "edge"))
+    edge = Caller("edge", {}, ResourceName("shop", "edge"))
     assert names(edge, 80) == ["order", "all"]
     assert len(routes_for(service, edge).http[0].match) == 1
-    assert names(Caller("edge", {}, DocumentName("shop", "other"))) == []
+    assert names(Caller("edge", {}, ResourceName("shop", "other"))) == []
 
 
 def test_delegate_routes_are_inlined() -> None:
@@ -117,7 +117,7 @@ http:
         "api",
     )
     policies = Policies([root, api])
-    found = virtual_service_of(policies, PAYMENT, ORDER).document
+    found = virtual_service_of(policies, PAYMENT, ORDER).resource
     assert found is not None
     inner, rest = found.spec.http
     assert (inner.name, inner.timeout_ms, inner.match[0].uri.text) == ("root-in", 1000, "/api/v2")
@@ -150,7 +150,7 @@ http:
         found = next(each for each in Policies([root, inner]).virtual_services if each.spec.hosts)
         return [each.name for each in routes_for(found.spec, caller).http]
 
-    edge = Caller("shop", {"app": "gateway"}, DocumentName("shop", "edge"))
+    edge = Caller("shop", {"app": "gateway"}, ResourceName("shop", "edge"))
     assert names(ORDER) == ["inside", "order", "all"]
     assert names(edge) == ["all"]
     assert names(ORDER, "match: [{gateways: [edge]}], ") == []
@@ -170,16 +170,16 @@ def test_the_callers_namespace_comes_first() -> None:
     root = document("dr", "host: '*.local'\nsubsets: [{name: all}]", "root", "istio-system")
     policies = Policies([own, exact, root])
     found = destination_rule_of(policies, PAYMENT, CART)
-    assert found.document == own
+    assert found.resource == own
     assert reasons(found.hidden) == [
         "shop/exact is hidden by cart/own, which is in the caller's namespace",
         "istio-system/root is hidden by cart/own, which is in the caller's namespace",
     ]
     other = Caller("other", {})
-    assert destination_rule_of(policies, PAYMENT, other).document == exact
+    assert destination_rule_of(policies, PAYMENT, other).resource == exact
     elsewhere = host_of_service(ServiceName("bank", "x"))
-    assert destination_rule_of(policies, elsewhere, other).document == root
-    assert destination_rule_of(Policies([]), PAYMENT, other).document is None
+    assert destination_rule_of(policies, elsewhere, other).resource == root
+    assert destination_rule_of(Policies([]), PAYMENT, other).resource is None
 
 
 def test_rules_in_unrelated_namespaces_never_apply() -> None:
@@ -187,9 +187,9 @@ def test_rules_in_unrelated_namespaces_never_apply() -> None:
     policies = Policies([document("dr", plain, "plain", "team-a")])
     for caller in (ORDER, CART):
         found = destination_rule_of(policies, PAYMENT, caller)
-        assert found.document is None
+        assert found.resource is None
         assert reasons(found.hidden) == ["team-a/plain applies only to callers in team-a"]
-    assert destination_rule_of(policies, PAYMENT, Caller("team-a", {})).document
+    assert destination_rule_of(policies, PAYMENT, Caller("team-a", {})).resource
 
 
 def test_rules_for_one_host_are_merged() -> None:
@@ -203,7 +203,7 @@ def test_rules_for_one_host_are_merged() -> None:
     wide = document("dr", "host: '*.local'\nsubsets: [{name: v3}]", "c", created=1)
     chosen = document("dr", "host: payment\nworkloadSelector: {matchLabels: {app: cart}}", "d")
     found = destination_rule_of(Policies([one, two, wide, chosen]), PAYMENT, ORDER)
-    assert [(each.name, each.labels) for each in found.document.spec.subsets] == [
+    assert [(each.name, each.labels) for each in found.resource.spec.subsets] == [
         ("v1", {"a": "b"}),
         ("v2", {}),
     ]
@@ -213,7 +213,7 @@ def test_rules_for_one_host_are_merged() -> None:
         "shop/c is hidden by shop/a, which has a more specific host",
     ]
     cart = Caller("shop", {"app": "cart"})
-    assert destination_rule_of(Policies([one, chosen]), PAYMENT, cart).document == chosen
+    assert destination_rule_of(Policies([one, chosen]), PAYMENT, cart).resource == chosen
 
 
 def test_a_subset_replaces_whole_parts_and_a_port_replaces_all() -> None:
@@ -251,10 +251,10 @@ def test_service_entry_makes_a_two_label_host_external() -> None:
     policies = Policies([entry, routes, rule])
     host = parse_host("httpbin.org", Scope(foreign=frozenset({"httpbin.org"})))
     assert host == Host("httpbin.org")
-    found = virtual_service_of(policies, host, ORDER).document
+    found = virtual_service_of(policies, host, ORDER).resource
     assert found.spec.http[0].route[0].destination.host == host
-    assert service_entry_of(policies, host, ORDER).document == entry
-    assert destination_rule_of(policies, host, ORDER).document.created == 3
+    assert service_entry_of(policies, host, ORDER).resource == entry
+    assert destination_rule_of(policies, host, ORDER).resource.created == 3
 
 
 # ---- security policies --------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain import Explanation, explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import ParseResult, read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import service_view
@@ -29,7 +29,7 @@ TOKENS = document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]")
 DETECTED = "HTTP if detected, otherwise TCP"
 
 
-def explained(ports: dict[str, int], *resources: AnyDocument) -> Explanation:
+def explained(ports: dict[str, int], *resources: AnyResource) -> Explanation:
     registry = services(instance("store", 1, "eu/a", ports=ports))
     return explain(PushContext(Policies(resources), registry), "store", "shop")
 
@@ -64,7 +64,7 @@ def test_explain_reports_the_protocol_and_the_reason(ports: dict[str, int], text
         (document("dr", "host: store\ntrafficPolicy: {tls: {mode: SIMPLE}}"), "certificate"),
     ],
 )
-def test_explain_reports_why_a_port_accepts_only_http(resource: AnyDocument, reason: str) -> None:
+def test_explain_reports_why_a_port_accepts_only_http(resource: AnyResource, reason: str) -> None:
     for number, is_expected in ((8080, True), (6379, False)):
         ((passes, text),) = findings(explained({"main": number}, resource), "protocol")
         assert passes is is_expected
@@ -123,7 +123,7 @@ def test_explain_reports_a_catch_all_gateway_route_only_for_its_destination() ->
     assert messages("www.example.com") == ["route requests for it to cart.shop"]
 
 
-def listener(name: str, ports: dict[str, int], *resources: AnyDocument) -> Listener:
+def listener(name: str, ports: dict[str, int], *resources: AnyResource) -> Listener:
     ((port_name, number),) = ports.items()
     inbound = {str(number): {"listen": "10.0.0.5:1", "to": "127.0.0.1:2", "name": port_name}}
     client = sidecar("store", inbound=inbound, calls={"store": f"127.0.0.2:{number}"})
@@ -204,14 +204,14 @@ spec: {{{hosts}parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{port: 700
 )
 def test_lint_names_no_status_for_gateway_api_streams(protocol: str, failure: str) -> None:
     found = stream_route(f"{protocol}Route", protocol, "name: gone")
-    messages = [each.text for each in check(found.documents, [])]
+    messages = [each.text for each in check(found.resources, [])]
     assert any(failure in each for each in messages)
     assert not any(re.search(r"\b50[03]\b", each) for each in messages)
 
 
 def test_a_gateway_announces_tcp_to_a_port_with_detection() -> None:
     gateway = {"listen": [{"at": "127.0.0.1:8080"}], "zone": "kv.local"}
-    resources = stream_route("TCPRoute", "TCP", "name: store").documents
+    resources = stream_route("TCPRoute", "TCP", "name: store").resources
     registry = services(instance("store", 1, "eu/a", ports={"main": 7000}))
     translation = Translation(Policies(resources), registry)
     answer = translation.build(

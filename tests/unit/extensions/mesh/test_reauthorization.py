@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.limits import REPORT_PATH_CHARS_MAX
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream, parse_stream_report
 from tests.support.sample_mesh import SHOP, sidecar
@@ -25,7 +25,7 @@ ORDER = "spiffe://cluster.local/ns/shop/sa/order"
 NAMES = {"http": 8080, "tcp": 5432}
 
 
-def active_rules(*documents: AnyDocument, identity: str = "/id") -> ActiveRules:
+def active_rules(*documents: AnyResource, identity: str = "/id") -> ActiveRules:
     """Returns the rules that Envoy's admin API would show for these resources."""
     fields = {
         str(port): {"listen": f"10.0.0.5:1{port}", "to": f"127.0.0.1:{port}", "name": name}
@@ -59,7 +59,7 @@ def connection(caller: str = ORDER) -> OpenStream:
     return OpenStream("inbound|5432", "10.0.0.5:15432", "10.0.0.7:50000", caller, client="10.0.0.7")
 
 
-def rule(text: str, action: str = "DENY") -> AnyDocument:
+def rule(text: str, action: str = "DENY") -> AnyResource:
     return document("ap", f"action: {action}\nrules: [{text}]")
 
 
@@ -87,7 +87,7 @@ def operation(text: str) -> str:
         ([rule(source("serviceAccounts: [order]"), "AUDIT")], False),
     ],
 )
-def test_source_rules(documents: list[AnyDocument], is_refused: bool) -> None:
+def test_source_rules(documents: list[AnyResource], is_refused: bool) -> None:
     rules = active_rules(*documents)
     assert rules.denies(request()) is is_refused
     assert rules.denies(connection()) is is_refused

@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import service_view
 from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
@@ -37,12 +37,12 @@ VM_1 = "{serviceAccount: details, address: 2.2.2.2, labels: {app: details, insta
 VM_2 = "{serviceAccount: details, address: 3.3.3.3, labels: {app: details, instance-id: vm2}}"
 
 
-def entry(spec: str, name: str = "vm", **more: Any) -> AnyDocument:
+def entry(spec: str, name: str = "vm", **more: Any) -> AnyResource:
     return document("we", spec, name, **more)
 
 
 def endpoint_addresses(
-    host: str, port: int, *documents: AnyDocument, of: Any = SHOP, client: XdsClient | None = None
+    host: str, port: int, *documents: AnyResource, of: Any = SHOP, client: XdsClient | None = None
 ) -> set[str]:
     """Returns a host's endpoint addresses. The suffix `s` marks mutual TLS."""
     translation = Translation(Policies(documents), of)
@@ -123,7 +123,7 @@ def test_service_backed_only_by_workload_entries() -> None:
     found = Translation(Policies([vm]), SHOP).build(
         ResourceType.CLUSTER, f"outbound|3306||{host}", sidecar()
     )
-    assert found.resource and found.documents == (vm,)
+    assert found.resource and found.sources == (vm,)
     assert not Cluster.FromString(found.resource.body).typed_extension_protocol_options  # TCP
 
 
@@ -213,7 +213,7 @@ def test_explain_covers_configured_endpoints() -> None:
     assert actual["encryption", True] == "3.3.3.3: plaintext: the instance has no identity"
     assert "order.shop is denied (403)" in actual["access", False]
     assert actual["guards", False].startswith("policies are not enforced at 3.3.3.3")
-    assert {str(each) for each in found.documents} >= {"WorkloadEntry shop/vm1"}
+    assert {str(each) for each in found.resources} >= {"WorkloadEntry shop/vm1"}
     empty = explain(PushContext(Policies(resources[:1]), SHOP), DETAILS, "shop", "order")
     assert [each.topic for each in empty.findings if not each.passes] == ["instances"]
 

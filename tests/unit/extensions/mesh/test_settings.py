@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import ParseResult, decode, encode, read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.model.names import ServiceName
@@ -53,7 +53,7 @@ def config_map(mesh: str, name: str = "istio", networks: str = "networks: {}") -
     return read(MAP.format(mesh=mesh, name=name, networks=networks), "f.yaml")
 
 
-def settings(fields: str) -> AnyDocument:
+def settings(fields: str) -> AnyResource:
     return document("iop", f"meshConfig: {{{fields}}}")
 
 
@@ -63,7 +63,7 @@ def settings(fields: str) -> AnyDocument:
 def test_istio_config_map_is_accepted() -> None:
     found = config_map(BLOCK.replace("connectTimeout", "accessLogFormat"))
     assert [(each.line, each.is_warning) for each in found.problems] == [(9, True)]
-    (taken,) = found.documents
+    (taken,) = found.resources
     assert str(taken) == "IstioOperator istio-system/istio"
     assert taken.written == settings("trustDomainAliases: [old.local]").written
     assert decode(taken.key, encode(taken)) == taken
@@ -95,7 +95,7 @@ def test_config_map_errors_have_line_numbers(mesh: str, line: int, text: str) ->
 )
 def test_resources_without_mesh_settings_are_skipped(text: str) -> None:
     found = read(text, "f.yaml")
-    assert not found.documents
+    assert not found.resources
     assert [each.is_warning for each in found.problems] == [True]
 
 
@@ -103,7 +103,7 @@ def test_settings_are_stored_under_one_name() -> None:
     """Istio installation manifests often have no name."""
     head = "apiVersion: install.istio.io/v1alpha1\nkind: IstioOperator\n"
     for name in ("", "metadata: {name: mine, namespace: team-a}\n"):
-        (found,) = read(f"{head}{name}spec: {{meshConfig: {{}}}}", "f.yaml").documents
+        (found,) = read(f"{head}{name}spec: {{meshConfig: {{}}}}", "f.yaml").resources
         assert found.key == b"/kvstore/mesh/istiooperator/istio-system/istio"
 
 
@@ -113,7 +113,7 @@ def test_settings_are_stored_under_one_name() -> None:
 def test_route_retries_override_the_mesh_default() -> None:
     mesh = settings("defaultHttpRetryPolicy: {attempts: 5}")
 
-    def attempts(*documents: AnyDocument) -> int:
+    def attempts(*documents: AnyResource) -> int:
         table = built_message(ResourceType.ROUTES, "outbound|8080|payment", mesh, *documents)
         caller = Caller("shop", {})
         payment = Host("payment.shop.svc.cluster.local", ServiceName("shop", "payment"))
@@ -220,7 +220,7 @@ def test_a_udp_port_that_needs_a_provider_stays_closed(provider: str) -> None:
         gateway_api.gateway(gateway_api.listener(port=5353, protocol="UDP")),
         gateway_api.route("a", gateway_api.rule("payment"), kind="UDPRoute"),
     )
-    routes = read("\n---\n".join(map(json.dumps, udp)), "f.yaml").documents
+    routes = read("\n---\n".join(map(json.dumps, udp)), "f.yaml").resources
     resources = (*routes, document("iop", PROVIDERS))
     (name,) = set(test_gateways.own(*resources)) - set(test_gateways.own())
     assert test_gateways.build_result(ResourceType.LISTENER, name, *resources).resource

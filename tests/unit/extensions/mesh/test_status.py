@@ -37,7 +37,7 @@ def context_of(*manifests: dict[str, Any], **changes: Any) -> StatusContext:
     acknowledged all of them."""
     reading = read(yaml.dump_all(manifests), "a.yaml")
     assert not reading.errors
-    resources = [replace(each, created=at) for at, each in enumerate(reading.documents, 1)]
+    resources = [replace(each, created=at) for at, each in enumerate(reading.resources, 1)]
     revisions = {each.key: each.created for each in resources}
     registered = {ServiceName("shop", "payment"), ServiceName("far", "payment")}
     context = StatusContext(Policies(resources), revisions, registered, [PROCESS], acks())
@@ -109,7 +109,7 @@ def test_listener_conditions(manifest: dict[str, Any], expected: str, is_served:
     assert bool(policies.gateways) is is_served
     if not is_served:
         reason = expected.replace(INVALID, "").strip().rpartition("/")[2]
-        assert any(f"({reason})" in each.text for each in check(policies.documents, []))
+        assert any(f"({reason})" in each.text for each in check(policies.resources, []))
 
 
 def client_certificate(name: str, **reference: str) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, TLS_MODE
 from kvstore.extensions.mesh.envoy.node_metadata import Address, Inbound, XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Status
@@ -45,7 +45,7 @@ TYPES = {
 def build_result(
     kind: ResourceType,
     name: str,
-    *documents: AnyDocument,
+    *documents: AnyResource,
     of: Any = SHOP,
     client: XdsClient | None = None,
 ) -> BuildResult:
@@ -140,7 +140,7 @@ def test_grpc_uses_all_instances_with_host_names() -> None:
         instance("payment", 3, "eu/a")._replace(address="three.office"),
     )
 
-    def leads_to(*documents: AnyDocument) -> dict[str, int]:
+    def leads_to(*documents: AnyResource) -> dict[str, int]:
         listener = built_message(
             ResourceType.LISTENER, "payment", *documents, of=of, client=proxyless_client()
         )
@@ -213,7 +213,7 @@ endpoints: [{address: 10.0.0.1, labels: {a: b}}, {address: 10.0.0.1}, {address: 
 
 
 def test_locality_preference_requires_a_policy() -> None:
-    def priorities(client: XdsClient, *documents: AnyDocument) -> dict[str, int]:
+    def priorities(client: XdsClient, *documents: AnyResource) -> dict[str, int]:
         found = built_message(ResourceType.ENDPOINTS, WHOLE, *documents, client=client)
         return {f"{g.locality.region}/{g.locality.zone}": g.priority for g in found.endpoints}
 
@@ -323,7 +323,7 @@ def test_subset_exists_only_with_its_rule() -> None:
         assert build_result(kind, name).resource is None
         found = build_result(kind, name, rule)
         assert found.resource
-        assert [each.name for each in found.documents] == [rule.name]
+        assert [each.name for each in found.sources] == [rule.name]
 
 
 def test_clusters_can_be_requested_by_authority() -> None:
@@ -344,7 +344,7 @@ def test_clusters_can_be_requested_by_authority() -> None:
 
 
 def test_only_callers_with_an_identity_use_mutual_tls() -> None:
-    def transports(*documents: AnyDocument, identity: str = "/id") -> list[str]:
+    def transports(*documents: AnyResource, identity: str = "/id") -> list[str]:
         found = built_message(
             ResourceType.CLUSTER, WHOLE, *documents, client=sidecar(identity=identity)
         )
@@ -435,7 +435,7 @@ def test_circuit_breakers_are_unlimited_by_default() -> None:
 
 
 def test_grpc_encrypts_when_all_instances_can() -> None:
-    def is_encrypted(client: XdsClient, *documents: AnyDocument, of: Any = SHOP) -> bool:
+    def is_encrypted(client: XdsClient, *documents: AnyResource, of: Any = SHOP) -> bool:
         found = built_message(ResourceType.CLUSTER, WHOLE, *documents, client=client, of=of)
         return bool(found.HasField("transport_socket"))
 
@@ -449,7 +449,7 @@ def test_grpc_encrypts_when_all_instances_can() -> None:
 # ---- routes -------------------------------------------------------------------------------------
 
 
-def routes(*documents: AnyDocument, client: XdsClient | None = None, port: int = 8080) -> list[str]:
+def routes(*documents: AnyResource, client: XdsClient | None = None, port: int = 8080) -> list[str]:
     """Returns the names of the routes."""
     name = f"outbound|{port}|{PAYMENT}"
     (host,) = built_message(ResourceType.ROUTES, name, *documents, client=client).virtual_hosts
@@ -602,7 +602,7 @@ def test_equal_input_gives_equal_bytes() -> None:
 def test_result_lists_its_dependencies() -> None:
     found = build_result(ResourceType.ENDPOINTS, WHOLE, *DOCUMENTS)
     assert found.basis.services == {ServiceName("shop", "payment")}
-    assert [str(each) for each in found.documents] == ["DestinationRule shop/a"]
+    assert [str(each) for each in found.sources] == ["DestinationRule shop/a"]
     missing = build_result(ResourceType.ENDPOINTS, "outbound|80||later.shop.svc.cluster.local")
     assert missing.basis.services == {ServiceName("shop", "later")}
     assert missing.resource
@@ -686,7 +686,7 @@ def test_policy_changes_do_not_drain_connections(name: str, suffix: str) -> None
     config = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": name}}
     client = sidecar("payment", "/id", inbound=config, reads_reports=True)
 
-    def chains(*documents: AnyDocument, of: XdsClient = client) -> dict[str, FilterChain]:
+    def chains(*documents: AnyResource, of: XdsClient = client) -> dict[str, FilterChain]:
         found = built_message(ResourceType.LISTENER, "inbound|8080", *documents, client=of)
         return {
             each.name.removesuffix(suffix): each

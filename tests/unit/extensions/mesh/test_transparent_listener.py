@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
 from tests.support.sample_mesh import SHOP, sidecar
@@ -41,7 +41,7 @@ PAYMENT = "outbound|8080|payment.shop.svc.cluster.local"
 WHOLE = "outbound|8080||payment.shop.svc.cluster.local"
 
 
-def closed(name: str, namespace: str, mode: str, labels: Labels | None = None) -> AnyDocument:
+def closed(name: str, namespace: str, mode: str, labels: Labels | None = None) -> AnyResource:
     """Returns a Sidecar resource."""
     chosen = f"workloadSelector: {{labels: {dict(labels)}}}" if labels else ""
     text = f"""
@@ -52,11 +52,11 @@ spec:
   outboundTrafficPolicy: {{mode: {mode}}}
   {chosen}
 """
-    (found,) = read(text, "f.yaml").documents
+    (found,) = read(text, "f.yaml").resources
     return found
 
 
-def chain_ranges(*documents: AnyDocument) -> dict[str, list[str]]:
+def chain_ranges(*documents: AnyResource) -> dict[str, list[str]]:
     """Returns the address ranges of each filter chain. An empty list matches all other
     addresses."""
     answer = Translation(Policies(documents), SHOP).build(
@@ -134,7 +134,7 @@ def test_host_is_blocked_without_its_service_entry() -> None:
     client = with_announced_upstreams(sidecar(redirected=INTERCEPTION), (call,))
     entry = document("se", "hosts: [api.example.com]\nports: [{number: 443, name: tls}]")
 
-    def is_reached(*documents: AnyDocument) -> bool:
+    def is_reached(*documents: AnyResource) -> bool:
         name = "outbound|443|api.example.com"
         found = Translation(Policies(documents), SHOP).build(ResourceType.LISTENER, name, client)
         return found.resource is not None
@@ -142,7 +142,7 @@ def test_host_is_blocked_without_its_service_entry() -> None:
     only = closed("a", "shop", "REGISTRY_ONLY")
     assert (is_reached(), is_reached(only), is_reached(only, entry)) == (True, False, True)
 
-    def failing(*documents: AnyDocument) -> list[str]:
+    def failing(*documents: AnyResource) -> list[str]:
         found = explain(PushContext(Policies(documents), SHOP), "api.example.com", "shop")
         return [each.text for each in found.findings if not each.passes]
 

@@ -339,7 +339,7 @@ ERRORS = [
 )
 def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
-    assert not found.documents
+    assert not found.resources
     assert expected in "\n".join(map(str, found.errors))
     assert all(str(each).startswith("f.yaml:") for each in found.errors)
 
@@ -432,9 +432,9 @@ WARNINGS = [
 )
 def test_validation_warnings(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
-    assert found.documents, "\n".join(map(str, found.errors))
+    assert found.resources, "\n".join(map(str, found.errors))
     assert expected in "\n".join(map(str, found.problems))
-    assert any(expected in each.text for each in found.documents[0].remarks)
+    assert any(expected in each.text for each in found.resources[0].remarks)
 
 
 @pytest.mark.parametrize("nothing", ["", "[]"])
@@ -447,7 +447,7 @@ def test_empty_from_is_rejected(nothing: str) -> None:
 def test_many_warnings_do_not_invalidate_a_resource() -> None:
     rules = ["- from: [{source: {namespaces: [a]}}]", *["- to: [{operation: {ports: [1]}}]"] * 200]
     found = reading("ap", "rules:\n" + "\n".join(rules))
-    assert len(found.documents) == 1
+    assert len(found.resources) == 1
     assert len(found.problems) == 100
     assert not found.errors
 

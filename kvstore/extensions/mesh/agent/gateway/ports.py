@@ -22,7 +22,7 @@ from kvstore.client.errors import KvError, WatchCompacted
 from kvstore.client.txn import ModRevision, Put
 from kvstore.client.values import KeyValue
 from kvstore.extensions.mesh.common_types import Protocol, application_ports, protocol_of
-from kvstore.extensions.mesh.names import DocumentName, document_key
+from kvstore.extensions.mesh.names import ResourceName, resource_key
 from kvstore.model.gateway_hostnames import (
     GATEWAYS_PREFIX,
     TCP_LABEL,
@@ -163,8 +163,8 @@ def free_port(ports: range, name: str, taken: Container[int] = ()) -> int:
     )
 
 
-def _name(service: ServiceName) -> DocumentName:
-    return DocumentName(service.namespace, resource_name(service.service))
+def _name(service: ServiceName) -> ResourceName:
+    return ResourceName(service.namespace, resource_name(service.service))
 
 
 def resources(service: ServiceName, target: int, port: int) -> Iterable[tuple[bytes, bytes]]:
@@ -181,7 +181,7 @@ def resources(service: ServiceName, target: int, port: int) -> Iterable[tuple[by
 _SELECTED: Final = dict((TCP_LABEL,))
 
 
-def _resource(kind: str, name: DocumentName, spec: dict[str, Any]) -> tuple[bytes, bytes]:
+def _resource(kind: str, name: ResourceName, spec: dict[str, Any]) -> tuple[bytes, bytes]:
     metadata = {"name": name.name, "namespace": name.namespace}
     data = {"apiVersion": _API, "kind": kind, "metadata": metadata, "spec": spec}
-    return document_key(kind, name), json.dumps(data, separators=(",", ":")).encode()
+    return resource_key(kind, name), json.dumps(data, separators=(",", ":")).encode()

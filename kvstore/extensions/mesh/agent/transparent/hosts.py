@@ -31,12 +31,12 @@ from kvstore.extensions.mesh.common_types import (
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT
 from kvstore.extensions.mesh.names import (
     DOMAIN,
-    DocumentName,
     Host,
+    ResourceName,
     Scope,
     covers,
-    document_key,
     parse_host,
+    resource_key,
 )
 from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
@@ -268,9 +268,9 @@ class ServiceEntryHosts:
     def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
         from kvstore.extensions.mesh.manifest_parser import decode
 
-        name = DocumentName(resource.name.namespace, resource.name.name)
+        name = ResourceName(resource.name.namespace, resource.name.name)
         try:
-            spec = decode(document_key(resource.name.kind, name), resource.value).spec
+            spec = decode(resource_key(resource.name.kind, name), resource.value).spec
         except ValidationError:
             return  # members report invalid resources
         if isinstance(spec, KubernetesService):

@@ -16,7 +16,7 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.envoy.messages import packed
 from kvstore.extensions.mesh.envoy.names import OUTBOUND
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.routing import VirtualService
 
@@ -39,22 +39,22 @@ class ClientCertificates:
         self.clusters: dict[str, None] = {}
         """The clusters that the changed routes use."""
 
-    def add_to_route(self, document: Document[VirtualService], route: Route) -> None:
+    def add_to_route(self, resource: MeshResource[VirtualService], route: Route) -> None:
         """Changes a route that was built from this resource."""
-        if (credential := self._of(document)) and route.HasField("route"):
+        if (credential := self._of(resource)) and route.HasField("route"):
             self._rename_targets(route.route, credential)
             for mirror in route.route.request_mirror_policies:
                 mirror.cluster = self._renamed(mirror.cluster, credential)
 
-    def add_to_proxy(self, document: Document[VirtualService], proxy: Filter) -> None:
+    def add_to_proxy(self, resource: MeshResource[VirtualService], proxy: Filter) -> None:
         """Changes a TCP proxy that was built from this resource."""
         config = TcpProxy()
-        if (credential := self._of(document)) and proxy.typed_config.Unpack(config):
+        if (credential := self._of(resource)) and proxy.typed_config.Unpack(config):
             self._rename_targets(config, credential)
             proxy.typed_config.CopyFrom(packed(config))
 
-    def _of(self, document: Document[VirtualService]) -> Credential | None:
-        return self._by_listener.get(document.spec.gateways[0]) if document.parts else None
+    def _of(self, resource: MeshResource[VirtualService]) -> Credential | None:
+        return self._by_listener.get(resource.spec.gateways[0]) if resource.parts else None
 
     def _rename_targets(self, action: RouteAction | TcpProxy, credential: Credential) -> None:
         if action.cluster:

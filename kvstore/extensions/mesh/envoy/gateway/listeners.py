@@ -211,12 +211,12 @@ class _Chains:
         if bound.is_http:
             yield self._hosts(bound), [self._manager(self._port.table_of(bound))]
             return
-        for document, routes in services_of(self._context, bound):
+        for resource, routes in services_of(self._context, bound):
             if routes.tcp:
                 greets = sends_greeting(bound.server.port_name, bound.server.port)
                 filters = self._connections(routes.tcp[0].route, is_server_first=greets)
-                self._certificates.add_to_proxy(document, filters[-1])
-                yield hosts_of(bound.server, document), filters
+                self._certificates.add_to_proxy(resource, filters[-1])
+                yield hosts_of(bound.server, resource), filters
 
     def _passthrough(self, bound: BoundServer) -> Iterator[FilterChain]:
         """Builds the chains for TLS passthrough."""

@@ -27,7 +27,7 @@ from envoy.type.v3.token_bucket_pb2 import TokenBucket
 from kvstore.extensions.mesh.envoy.filters import http_filter
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.routing import VirtualService
 
 RATE_LIMIT_ADDRESSES_MAX: Final = 10_000
@@ -50,11 +50,11 @@ def rate_limit_filter() -> http.HttpFilter:
 
 
 def add_rate_limits(
-    route: Route, document: Document[VirtualService], annotations: GatewayAnnotations
+    route: Route, resource: MeshResource[VirtualService], annotations: GatewayAnnotations
 ) -> None:
     """Adds rate limit actions to a route that requires no API key."""
     for key, _ in _limits(annotations):
-        name = {"descriptor_key": key, "descriptor_value": _owner(document, annotations)}
+        name = {"descriptor_key": key, "descriptor_value": _owner(resource, annotations)}
         actions = [RateLimit.Action(generic_key=name)]
         if key == _EACH:
             actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
@@ -68,8 +68,8 @@ def _limits(annotations: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
         yield _EACH, annotations.limit_by_address
 
 
-def _owner(document: Document[VirtualService], annotations: GatewayAnnotations) -> str:
-    return annotations.owner or document.key.decode()
+def _owner(resource: MeshResource[VirtualService], annotations: GatewayAnnotations) -> str:
+    return annotations.owner or resource.key.decode()
 
 
 def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
@@ -80,16 +80,16 @@ def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
 
 
 def add_token_buckets(
-    table: RouteConfiguration, documents: Iterable[Document[VirtualService]]
+    table: RouteConfiguration, resources: Iterable[MeshResource[VirtualService]]
 ) -> None:
     """Adds the token buckets of all resources to a route configuration."""
     # Envoy rejects duplicate descriptors.
     buckets = {
-        (key, _owner(document, annotations)): rate
-        for document in documents
+        (key, _owner(resource, annotations)): rate
+        for resource in resources
         for annotations in (
-            document.spec.annotations,
-            *(route.annotations for route in document.spec.http),
+            resource.spec.annotations,
+            *(route.annotations for route in resource.spec.http),
         )
         if annotations
         for key, rate in _limits(annotations)

@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
     XdsClient,
 )
 from kvstore.extensions.mesh.gateway import Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import selected
 
@@ -32,7 +32,7 @@ _SOCKET_FILE: Final = "unix://"
 class BoundServer(NamedTuple):
     """A server together with its Gateway resource."""
 
-    gateway: Document[Gateway]
+    gateway: MeshResource[Gateway]
     server: Server
 
     @property

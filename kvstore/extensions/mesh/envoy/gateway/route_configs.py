@@ -73,7 +73,7 @@ def gateway_table(
     """Builds a route configuration incrementally. Returns its bytes and the clusters that it
     uses."""
     found = _Table(context, gateway_port)
-    yield from found.add_documents(gateway_port.tables[name])
+    yield from found.add_resources(gateway_port.tables[name])
     found.add_misdirected(name)
     if name == gateway_port.name and gateway_port.own:
         yield from found.add_services()
@@ -117,7 +117,7 @@ class _Table:
 
     # ---- configured hosts ----------------------------------------------------------------------
 
-    def add_documents(self, servers: Iterable[BoundServer]) -> Iterator[None]:
+    def add_resources(self, servers: Iterable[BoundServer]) -> Iterator[None]:
         """Adds the hosts of Gateway resources, yielding after each."""
         routed = []
         for each in servers:
@@ -260,15 +260,15 @@ class _Table:
     def _mesh_routes(self, host: Host, port: int) -> list[RouteEntry]:
         """Returns the mesh routes of a service."""
         context = self._context
-        document = virtual_service_of(context.push.policies, host, context.caller).document
-        if document is None:
+        resource = virtual_service_of(context.push.policies, host, context.caller).resource
+        if resource is None:
             return []
-        context.depend_on(document)
+        context.depend_on(resource)
         called = backend_of(context, host, port).port.number
         target = Target(Destination(host))
         default_route = HttpRoute("default", route=(target,), retries=context.retries)
-        routes = routes_for(document.spec, context.caller, called).http or (default_route,)
-        return [RouteEntry(document, route) for route in routes]
+        routes = routes_for(resource.spec, context.caller, called).http or (default_route,)
+        return [RouteEntry(resource, route) for route in routes]
 
 
 def _sorted(names: list[ServiceName]) -> Generator[None, None, Iterator[ServiceName]]:

@@ -37,7 +37,7 @@ from kvstore.extensions.mesh.envoy.principals import claim
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import (
     UNNORMALIZED,
@@ -90,15 +90,15 @@ class GatewayRoutes:
         found = list(self._path_guard(entries))
         rest: list[Route] = []
         ended, parameter = b"", ""
-        for document, route in entries:
-            if document.key == ended:
+        for resource, route in entries:
+            if resource.key == ended:
                 continue
             matches = route.match or (HttpMatch(),)
             for match, built in zip(matches, self._builder.routes(route), strict=True):
                 _match_claims(built, match)
-                self._certificates.add_to_route(document, built)
-                finished = [*self._finished(RouteEntry(document, route), built)]
-                annotations = RouteEntry(document, route).annotations
+                self._certificates.add_to_route(resource, built)
+                finished = [*self._finished(RouteEntry(resource, route), built)]
+                annotations = RouteEntry(resource, route).annotations
                 if annotations.key_parameter or annotations.key_header:
                     parameter = annotations.key_parameter or parameter
                     for each in finished:
@@ -106,7 +106,7 @@ class GatewayRoutes:
                 if not is_catch_all(match):
                     found += finished
                     continue
-                ended = document.key
+                ended = resource.key
                 if not rest:
                     rest += finished
         if parameter and not rest:
@@ -145,7 +145,7 @@ class GatewayRoutes:
             require_no_key(built)
         if built.HasField("route"):
             if not requires_key:
-                add_rate_limits(built, entry.document, annotations)
+                add_rate_limits(built, entry.resource, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
             yield _for_grpc(built)
@@ -162,8 +162,8 @@ class GatewayRoutes:
     def _maintenance(self, host: Host) -> str:
         if host not in self._closed:
             policies, caller = self._context.push.policies, self._context.caller
-            document = virtual_service_of(policies, host, caller).document
-            self._closed[host] = document.spec.annotations.maintenance if document else ""
+            resource = virtual_service_of(policies, host, caller).resource
+            self._closed[host] = resource.spec.annotations.maintenance if resource else ""
         return self._closed[host]
 
 
@@ -209,13 +209,13 @@ def _match_claims(built: Route, match: HttpMatch) -> None:
 class RouteEntry(NamedTuple):
     """A route together with its resource."""
 
-    document: Document[VirtualService]
+    resource: MeshResource[VirtualService]
     route: HttpRoute
 
     @property
     def annotations(self) -> GatewayAnnotations:
         """The annotations that apply to this route."""
-        return self.route.annotations or self.document.spec.annotations
+        return self.route.annotations or self.resource.spec.annotations
 
     @property
     def paths(self) -> list[StringMatch]:
@@ -244,7 +244,7 @@ def is_split(entries: Iterable[RouteEntry], is_gateway_open: bool) -> bool:
         (
             each.requires_key(is_gateway_open),
             (each.annotations.limit or each.annotations.limit_by_address)
-            and (each.annotations.owner or each.document.key),
+            and (each.annotations.owner or each.resource.key),
             each.annotations.body_bytes_max,
             [
                 (it.claims, it.without_claims)
@@ -268,26 +268,26 @@ def merged_routes(
     """Merges the routes of these servers by host name."""
     found: dict[str, dict[bytes, list[RouteEntry]]] = {}
     for each in servers:
-        for document, routes in services_of(context, each):
-            for host in hosts_of(each.server, document) if routes.http else ():
+        for resource, routes in services_of(context, each):
+            for host in hosts_of(each.server, resource) if routes.http else ():
                 # A resource may be bound to several Gateways that share a port.
-                known = found.setdefault(host, {}).setdefault(document.key, [])
-                new = (RouteEntry(document, route) for route in routes.http)
+                known = found.setdefault(host, {}).setdefault(resource.key, [])
+                new = (RouteEntry(resource, route) for route in routes.http)
                 known += [entry for entry in new if entry not in known]
     return {
-        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].document.age))
+        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].resource.age))
         for host, by_key in found.items()
     }
 
 
-def _ordered(documents: list[list[RouteEntry]]) -> list[RouteEntry]:
-    routes = [[entry.route for entry in entries] for entries in documents]
-    return [RouteEntry(documents[at][0].document, route) for at, route in longest_first(routes)]
+def _ordered(resources: list[list[RouteEntry]]) -> list[RouteEntry]:
+    routes = [[entry.route for entry in entries] for entries in resources]
+    return [RouteEntry(resources[at][0].resource, route) for at, route in longest_first(routes)]
 
 
 def services_of(
     context: TranslationContext, bound: BoundServer
-) -> Iterator[tuple[Document[VirtualService], Routes]]:
+) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, with their routes for it."""
     for found in bound_to(context.push.policies, bound.gateway, bound.server, context.caller):
         context.depend_on(found[0])
@@ -430,14 +430,14 @@ def is_catch_all(match: HttpMatch) -> bool:
     return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
 
 
-def longest_first(documents: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
+def longest_first(resources: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
     """Returns the routes of all resources in evaluation order, each with its resource's index.
-    `documents` must be sorted oldest first."""
-    if len(documents) == 1:
-        return [(0, route) for route in documents[0]]
+    `resources` must be sorted oldest first."""
+    if len(resources) == 1:
+        return [(0, route) for route in resources[0]]
     found = [
         (-rank, number, at, single.route)
-        for number, routes in enumerate(documents)
+        for number, routes in enumerate(resources)
         for at, (rank, single) in enumerate(
             _ranked(single for route in routes for single in _split_matches(route))
         )

@@ -70,7 +70,7 @@ def prefixed_text(kind: ResourceType, body: bytes) -> str:
 def test_all_resource_references_are_prefixed(path: Path) -> None:
     """Otherwise, workloads would use each other's clusters and certificates."""
     text = path.read_text().partition("\n# expected\n")[0]
-    documents = read(text, path.name, Scope("shop")).documents
+    documents = read(text, path.name, Scope("shop")).resources
     translation = Translation(Policies([*documents, document("ra", KEYS)]), SHOP)
     ahead = [*translation.own(BOTH)]
     seen: set[Reference] = set()

@@ -97,7 +97,7 @@ def test_apply_does_not_overwrite_a_concurrent_change(
     def overtaken(*arguments: Any) -> Any:
         while others:
             file = Manifest("other.yaml", routes(timeout=others.pop()).encode())
-            client.put(KEY, load([file], Scope()).documents[0].value)
+            client.put(KEY, load([file], Scope()).resources[0].value)
         return decide(*arguments)
 
     monkeypatch.setattr(mesh_changes, "_steps", overtaken)

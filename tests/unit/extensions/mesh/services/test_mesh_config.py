@@ -27,7 +27,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         revisions: list[int] = []
         source = MeshConfigSource(registry.catalog)
         source.subscribe(lambda: revisions.append(registry.catalog.table(MESH_PREFIX).revision))
-        assert (await source.snapshot()).policies.documents == []
+        assert (await source.snapshot()).policies.resources == []
         assert await source.snapshot() is await source.snapshot()
         for number in range(5):
             each = document("vs", route("timeout: 1s"), f"v{number}")
@@ -36,7 +36,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         first, second = await asyncio.gather(source.snapshot(), source.snapshot())
         assert first is second
         assert first.revision == revision == revisions[-1]
-        assert [each.name.name for each in first.policies.documents] == [
+        assert [each.name.name for each in first.policies.resources] == [
             "v0",
             "v1",
             "v2",
@@ -46,12 +46,12 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         await registry.node.write_batch_async(
             [BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)]
         )
-        assert len((await source.snapshot()).policies.documents) == 4
+        assert len((await source.snapshot()).policies.resources) == 4
         # A full reload gives the same configuration and notifies subscribers.
         registry.catalog.load()
         await registry.catalog.wait_in_sync()
         assert len(revisions) == 7
-        assert len((await source.snapshot()).policies.documents) == 4
+        assert len((await source.snapshot()).policies.resources) == 4
 
 
 @on_leaping_loop
@@ -76,6 +76,6 @@ async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
             ("cluster.local", None),
         ):
             snapshot = await MeshConfigSource(registry.catalog, domain).snapshot()
-            (read,) = snapshot.policies.documents
+            (read,) = snapshot.policies.resources
             assert isinstance(read.spec, DestinationRule)
             assert read.spec.host.service == found

@@ -34,7 +34,7 @@ WEB = "outbound|8080||web.shop.svc.cluster.local"
 
 
 async def apply(member: Served, *manifests: dict[str, Any]) -> None:
-    for each in read(yaml.dump_all(manifests), "f.yaml").documents:
+    for each in read(yaml.dump_all(manifests), "f.yaml").resources:
         await put(member.node, each.key, encode(each))
 
 
@@ -105,7 +105,7 @@ async def test_endpoints_track_slices(tmp_path: Path) -> None:
 def test_a_route_table_does_not_depend_on_the_selector_of_a_backend() -> None:
     manifests = gateway(listener(port=9000)), route("a", rule("web"))
     text = yaml.dump_all((*manifests, service("web", selector={"tier": "front"})))
-    translation = Translation(Policies(read(text, "f.yaml").documents), {})
+    translation = Translation(Policies(read(text, "f.yaml").resources), {})
     found = translation.build(ResourceType.ROUTES, TABLE, GATEWAY)
     assert found.resource is not None
     assert not found.basis.has(ServiceName("shop", "unrelated"))
@@ -113,7 +113,7 @@ def test_a_route_table_does_not_depend_on_the_selector_of_a_backend() -> None:
 
 def test_a_gateway_does_not_learn_whether_an_unreadable_service_exists() -> None:
     text = yaml.dump_all((gateway(listener(port=9000)), route("a", rule("web"))))
-    translation = Translation(Policies(read(text, "f.yaml").documents), {})
+    translation = Translation(Policies(read(text, "f.yaml").resources), {})
     found = translation.build(
         ResourceType.ROUTES, TABLE, replace(GATEWAY, may_read=lambda _: False)
     )

@@ -75,7 +75,7 @@ class Member:
                 session.handle_request(DeltaRequest(kind, nonce=state.in_flight.nonce))
         needed = {kind: set(names.get(kind, ())) for kind in ResourceType}
         for kind, name in self.held(stream):
-            for each in getattr(stream._items.get((kind, name)), "refers_to", ()):
+            for each in getattr(stream._entries.get((kind, name)), "refers_to", ()):
                 needed[each.type].add(each.name)
         for kind, state in session.states.items():
             if state.wildcard or (not state.opened and not needed[kind]):
@@ -107,7 +107,7 @@ class Member:
 )
 def test_a_long_lived_stream_equals_a_new_one(seed: int) -> None:
     rng, current = random.Random(seed), {}
-    fixed = [*read(SLICED, "sliced.yaml", Scope("shop")).documents, *documents(FILES[seed])]
+    fixed = [*read(SLICED, "sliced.yaml", Scope("shop")).resources, *documents(FILES[seed])]
     member = Member(fixed)
     for each in CLIENTS:
         member.connect(*each)

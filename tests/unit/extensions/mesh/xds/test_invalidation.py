@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, clie
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
@@ -39,11 +39,11 @@ ADDRESSES = ("10.9.0.1", "10.9.0.2")
 UPSTREAMS = (*HOSTS, "HTTPBIN.org.", "httpbin.org.svc", *ADDRESSES)
 
 
-def documents(path: Path) -> Sequence[AnyDocument]:
-    return read(path.read_text().partition(SEPARATOR)[0], path.name, Scope("shop")).documents
+def documents(path: Path) -> Sequence[AnyResource]:
+    return read(path.read_text().partition(SEPARATOR)[0], path.name, Scope("shop")).resources
 
 
-def changes() -> Iterator[tuple[Sequence[AnyDocument], Sequence[AnyDocument]]]:
+def changes() -> Iterator[tuple[Sequence[AnyResource], Sequence[AnyResource]]]:
     """Yields (before, after) configurations with one resource removed, one added, or all
     replaced."""
     found = [documents(path) for path in FILES]
@@ -114,7 +114,7 @@ def test_retained_resources_equal_a_fresh_build(name: str) -> None:
     assert retained or name == "gateway"
 
 
-def document(kind, name, spec, namespace="shop") -> AnyDocument:
+def document(kind, name, spec, namespace="shop") -> AnyResource:
     group = "security" if kind == "PeerAuthentication" else "networking"
     manifest = {
         "apiVersion": "v1" if kind == "Service" else f"{group}.istio.io/v1",
@@ -124,22 +124,22 @@ def document(kind, name, spec, namespace="shop") -> AnyDocument:
     }
     found = read(json.dumps(manifest), "test.yaml", Scope("shop"))
     assert not found.errors, found.errors
-    return found.documents[0]
+    return found.resources[0]
 
 
-def peer_authentication(name, mode, app=None, namespace="shop", **more) -> AnyDocument:
+def peer_authentication(name, mode, app=None, namespace="shop", **more) -> AnyResource:
     selector = {"selector": {"matchLabels": {"app": app}}} if app else {}
     spec = {"mtls": {"mode": mode}, **selector, **more}
     return document("PeerAuthentication", name, spec, namespace)
 
 
-def service_entry(name, host, namespace="shop", protocol="HTTP", **more) -> AnyDocument:
+def service_entry(name, host, namespace="shop", protocol="HTTP", **more) -> AnyResource:
     ports = [{"number": 80, "name": "main", "protocol": protocol}]
     spec = {"hosts": [host], "ports": ports, "resolution": "DNS", **more}
     return document("ServiceEntry", name, spec, namespace)
 
 
-def random_document(rng: random.Random) -> AnyDocument:
+def random_document(rng: random.Random) -> AnyResource:
     name, namespace = rng.choice("abc"), rng.choice(["shop", "shop", "istio-system", "other"])
     modes = ["STRICT", "DISABLE", "PERMISSIVE", "UNSET"]
     if rng.random() < 0.5:
@@ -191,7 +191,7 @@ def test_random_peer_authentications_and_service_entries(name: str, steps: int) 
         client = sidecar(redirected=INTERCEPTION, **metadata)
     on_demand = [Reference(kind, each) for each in (*(f"{host}:80" for host in hosts), *more)]
     fixed = [
-        *read(SLICED, "sliced.yaml", Scope("shop")).documents,
+        *read(SLICED, "sliced.yaml", Scope("shop")).resources,
         document("Sidecar", "closed", {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}),
     ]
     rng, current = random.Random(name), {}

@@ -120,7 +120,7 @@ def test_other_policies_are_not_held_back() -> None:
         rollout = MtlsRollout(lambda: None, lambda: False)
         await rollout.staged(policies("DISABLE"))
         denial = document("ap", "action: DENY\nrules: [{}]")
-        served = await rollout.staged(Policies([*policies("STRICT").documents, denial]))
+        served = await rollout.staged(Policies([*policies("STRICT").resources, denial]))
         assert transports(served) == "plain to both"
         assert served.authorization_policies == [denial]
 
