@@ -3,7 +3,7 @@
 The order matters. Port conflicts are detected before the data directory is touched. A new member
 opens no API until it has caught up for the first time (`readiness`), so no front end needs its own
 check; meanwhile HTTP serves only probes and metrics. The client port opens once there is a leader,
-or after a timeout. HTTP opens next, so that /health and /readyz pass only when the client port is
+or after a timeout. HTTP opens last, so that /health and /readyz pass only when every other port is
 open. The member reports readiness when every API responds. On shutdown the front ends close before
 the member does, and the member transfers leadership.
 """
@@ -251,7 +251,7 @@ class _Server:
             await self._api.authenticator.start()
         if config.node.initial_corrupt_check:
             await self._check_corruption()
-        # Open the client ports: gRPC first, then DNS, HTTP and those of the extensions.
+        # Open the client ports: gRPC first and HTTP last.
         self._http = HttpServers(
             config, self.node, self._metrics, self._api, context.http_context, context.middlewares
         )
@@ -281,9 +281,9 @@ class _Server:
             if self.node.start_revision > 1:
                 ttl_tracker.assume_all(config.dns.settings.ttl_s)
             self._registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
-        self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
         for each in context.while_serving:
             await self._serving.enter_async_context(each)
+        self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
         await readiness.wait_for_learner(self.node)
         await self._http.wait_ready()
         # Exclude the long-lived objects created during startup from garbage collection.

@@ -411,10 +411,9 @@ class ResourceCache:
 
 
 def _has_endpoints(entry: CacheEntry, result: BuildResult) -> bool:
-    """Returns whether a result contains addresses and statuses, as endpoints and clusters with
-    inline endpoints do."""
-    kind = entry.reference.type
-    return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not result.refers_to)
+    """Returns whether a result contains addresses and statuses. For a service with host names,
+    clusters and proxyless listeners do too."""
+    return entry.reference.type is ResourceType.ENDPOINTS or result.basis.endpoints
 
 
 def _move(
