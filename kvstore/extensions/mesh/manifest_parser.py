@@ -14,36 +14,41 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.strict_yaml import DocumentError, SourceNode, node_from_json, parse_yaml_stream
-from kvstore.extensions.mesh.access import AuthorizationPolicy, RequestAuthentication
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.gateway_api import schema as gateway_api
-from kvstore.extensions.mesh.gateway_api.values import GROUP, Namespace, Route
-from kvstore.extensions.mesh.limits import (
-    DOCUMENT_BYTES_MAX,
-    DOCUMENTS_MAX,
-    FILE_BYTES_MAX,
-    PROBLEMS_MAX,
-)
-from kvstore.extensions.mesh.model import LATER_KINDS, AnyDocument, Document, Kind, Remark
-from kvstore.extensions.mesh.names import (
-    DEFAULT_SCOPE,
-    DocumentName,
-    Scope,
-    check_document_name,
-    document_of_key,
-    host_of_service,
-)
-from kvstore.extensions.mesh.registry_entries import KubernetesService
-from kvstore.extensions.mesh.routing import VirtualService
-from kvstore.extensions.mesh.schema.access import (
+from kvstore.extensions.mesh.access import (
     AUTHORIZATION_POLICY,
     PEER_AUTHENTICATION,
     REQUEST_AUTHENTICATION,
+    AuthorizationPolicy,
+    RequestAuthentication,
 )
+from kvstore.extensions.mesh.egress_policy import SIDECAR
+from kvstore.extensions.mesh.endpoint_slices import (
+    DISCOVERY,
+    ENDPOINT_SLICE,
+    EndpointSlice,
+    with_labels,
+)
+from kvstore.extensions.mesh.gateway import GATEWAY, GatewayAnnotations
+from kvstore.extensions.mesh.gateway_api import schema as gateway_api
+from kvstore.extensions.mesh.gateway_api.values import GROUP, KUBERNETES_NAMESPACE, Namespace, Route
+from kvstore.extensions.mesh.limits import PROBLEMS_MAX, RESOURCES_MAX
+from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource, Kind, MeshResource, Remark
+from kvstore.extensions.mesh.names import (
+    DEFAULT_SCOPE,
+    ResourceName,
+    Scope,
+    check_resource_name,
+    host_of_service,
+    resource_of_key,
+)
+from kvstore.extensions.mesh.registry_entries import (
+    KUBERNETES_SERVICE,
+    SERVICE_ENTRY,
+    WORKLOAD_ENTRY,
+    KubernetesService,
+)
+from kvstore.extensions.mesh.routing import VIRTUAL_SERVICE, VirtualService
 from kvstore.extensions.mesh.schema.annotations import read_annotations
-from kvstore.extensions.mesh.schema.endpoint_slices import DISCOVERY, ENDPOINT_SLICE, with_labels
-from kvstore.extensions.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKLOAD_ENTRY
 from kvstore.extensions.mesh.schema.fields import (
     FieldProblem,
     InvalidFieldsError,
@@ -51,20 +56,21 @@ from kvstore.extensions.mesh.schema.fields import (
     ParseLimitError,
     Reader,
 )
-from kvstore.extensions.mesh.schema.gateway import GATEWAY
-from kvstore.extensions.mesh.schema.namespaces import KUBERNETES_NAMESPACE
-from kvstore.extensions.mesh.schema.routing import VIRTUAL_SERVICE
-from kvstore.extensions.mesh.schema.settings import (
+from kvstore.extensions.mesh.schema.targets import with_selector
+from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
+from kvstore.extensions.mesh.settings import (
     INSTALLATION,
     ISTIO_OPERATOR,
     as_operator,
     has_settings,
 )
-from kvstore.extensions.mesh.schema.sidecar import SIDECAR
-from kvstore.extensions.mesh.schema.targets import with_selector
-from kvstore.extensions.mesh.schema.traffic import DESTINATION_RULE
-from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
+from kvstore.extensions.mesh.traffic import DESTINATION_RULE
 from kvstore.model.names import ServiceName, ValidationError, check_label
+
+FILE_BYTES_MAX: Final = 4 * 1024**2
+"""Maximum size of a manifest."""
+RESOURCE_BYTES_MAX: Final = 512 * 1024
+"""Maximum size of a stored resource."""
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.VIRTUAL_SERVICE: VIRTUAL_SERVICE,
@@ -143,18 +149,18 @@ class Problem(NamedTuple):
     """A path such as `spec.http[0].timeout`, or empty for the whole resource."""
     text: str
     is_warning: bool = False
-    document: str = ""
+    resource: str = ""
     """The resource's title, such as `VirtualService shop/payment`, if it could be parsed."""
 
     def __str__(self) -> str:
-        at = f"{self.source}:{self.line}" if self.line else self.source or self.document
+        at = f"{self.source}:{self.line}" if self.line else self.source or self.resource
         return ": ".join(part for part in (at, self.field, self.text) if part)
 
 
 class ParseResult(NamedTuple):
     """The result of parsing a manifest."""
 
-    documents: tuple[AnyDocument, ...]
+    resources: tuple[AnyResource, ...]
     """The valid resources."""
     problems: tuple[Problem, ...]
     """Errors and warnings, in file order."""
@@ -173,11 +179,11 @@ def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Par
     if len(content) > FILE_BYTES_MAX:
         text = f"file is too large: {len(content)} bytes (maximum {FILE_BYTES_MAX})"
         return ParseResult((), (Problem(source, 0, "", text),))
-    documents: dict[bytes, AnyDocument] = {}
+    resources: dict[bytes, AnyResource] = {}
     problems: list[Problem] = []
     try:
         for node in _iter_resources(parse_yaml_stream(content, source)):
-            _read_into(node, source, scope, documents, problems)
+            _read_into(node, source, scope, resources, problems)
             if sum(not each.is_warning for each in problems) >= PROBLEMS_MAX:
                 break
     except DocumentError as error:
@@ -188,7 +194,7 @@ def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Par
             )
             problem = problem._replace(text=text)
         problems.append(problem)
-    return ParseResult(tuple(documents.values()), tuple(problems))
+    return ParseResult(tuple(resources.values()), tuple(problems))
 
 
 def _file_problem(error: DocumentError, source: str) -> Problem:
@@ -210,8 +216,8 @@ def _iter_resources(nodes: list[SourceNode]) -> Iterator[SourceNode]:
         inner = [each.as_root() for each in fields["items"].items()] if is_list else [node]
         for each in inner:
             count += 1
-            if count > DOCUMENTS_MAX:
-                raise each.error(f"file has more than {DOCUMENTS_MAX} resources; split it")
+            if count > RESOURCES_MAX:
+                raise each.error(f"file has more than {RESOURCES_MAX} resources; split it")
             yield each
 
 
@@ -219,22 +225,22 @@ def _read_into(
     node: SourceNode,
     source: str,
     scope: Scope,
-    documents: dict[bytes, AnyDocument],
+    resources: dict[bytes, AnyResource],
     problems: list[Problem],
 ) -> None:
     reader = Reader(scope)
-    document, title = _document(node, reader)
-    if document is not None and document.kind in LATER_KINDS:
-        problems += duplicate_warning(documents.get(document.key), document, source)
-        documents[document.key] = document
-    elif document is not None and document.key in documents:
+    resource, title = _resource(node, reader)
+    if resource is not None and resource.kind in LATER_KINDS:
+        problems += duplicate_warning(resources.get(resource.key), resource, source)
+        resources[resource.key] = resource
+    elif resource is not None and resource.key in resources:
         reader.problems.append(
             FieldProblem(
-                node.line, "", f"{document} is defined twice in this file", is_warning=False
+                node.line, "", f"{resource} is defined twice in this file", is_warning=False
             )
         )
-    elif document is not None:
-        documents[document.key] = document
+    elif resource is not None:
+        resources[resource.key] = resource
     problems.extend(
         Problem(source, each.line, each.field, each.text, each.is_warning, title)
         for each in reader.problems
@@ -242,7 +248,7 @@ def _read_into(
 
 
 def duplicate_warning(
-    earlier: AnyDocument | None, later: AnyDocument, source: str
+    earlier: AnyResource | None, later: AnyResource, source: str
 ) -> list[Problem]:
     """Returns a warning if a resource replaces a different one of the same name. Manifests often
     repeat their Namespace, so `LATER_KINDS` may occur twice; the last applies, as with kubectl."""
@@ -252,7 +258,7 @@ def duplicate_warning(
     return [Problem(source, 0, "", text, is_warning=True)]
 
 
-def _document(node: SourceNode, reader: Reader) -> tuple[AnyDocument | None, str]:
+def _resource(node: SourceNode, reader: Reader) -> tuple[AnyResource | None, str]:
     """Returns a resource and its title. The resource is None if it is invalid or skipped."""
     title = ""
     try:
@@ -270,7 +276,7 @@ def _document(node: SourceNode, reader: Reader) -> tuple[AnyDocument | None, str
                 .pairs()["name"]
                 .read(lambda it: check_label(it.text(), "namespace"))
             )
-            name = DocumentName(own, own)
+            name = ResourceName(own, own)
             del metadata["namespace"]
         title = f"{kind} {name}"
         reader.scope = reader.scope._replace(namespace=name.namespace)
@@ -294,12 +300,12 @@ def _spec(node: SourceNode, fields: Mapping[str, SourceNode]) -> SourceNode:
 
 def _build_resource(
     kind: Kind,
-    name: DocumentName,
+    name: ResourceName,
     metadata: dict[str, Any],
     annotations: GatewayAnnotations,
     spec: SourceNode,
     reader: Reader,
-) -> AnyDocument:
+) -> AnyResource:
     reader.root = SCHEMA[kind]
     value, written = reader.read(SCHEMA[kind], spec)
     if isinstance(value, KubernetesService):
@@ -315,9 +321,9 @@ def _build_resource(
         dry_run = metadata.get("annotations", {}).get(_DRY_RUN) == "true"
         value = replace(value, dry_run=dry_run)
     if isinstance(value, VirtualService | Route):
-        value = replace(value, notes=annotations)
+        value = replace(value, annotations=annotations)
     group = _GROUPS.get(kind, _ISTIO)
-    return Document(
+    return MeshResource(
         kind,
         name,
         value,
@@ -378,13 +384,13 @@ def _is_mesh_group(group: str) -> bool:
 
 def _metadata(
     node: SourceNode, fields: Mapping[str, SourceNode], scope: Scope
-) -> tuple[DocumentName, dict[str, Any]]:
+) -> tuple[ResourceName, dict[str, Any]]:
     if "metadata" not in fields or not fields["metadata"].is_mapping:
         raise node.error("metadata with a name is required")
     entries = {name: each for name, each in fields["metadata"].pairs().items() if not each.is_empty}
     if "name" not in entries:
         raise fields["metadata"].error("name is required")
-    name = entries.pop("name").read(lambda each: check_document_name(each.text()))
+    name = entries.pop("name").read(lambda each: check_resource_name(each.text()))
     namespace = scope.namespace
     if "namespace" in entries:
         namespace = entries.pop("namespace").read(
@@ -399,52 +405,52 @@ def _metadata(
         raise entries[unknown].error(
             "unknown field; valid fields: name, namespace, labels, annotations"
         )
-    return DocumentName(namespace, name), metadata
+    return ResourceName(namespace, name), metadata
 
 
 # ---- storage ------------------------------------------------------------------------------------
 
 
-def encode(document: AnyDocument) -> bytes:
+def encode(resource: AnyResource) -> bytes:
     """Serializes a resource for the store. Raises `ValidationError` if it is too large."""
-    value = json.dumps(document.written, ensure_ascii=False, separators=(",", ":")).encode()
-    if len(value) > DOCUMENT_BYTES_MAX:
+    value = json.dumps(resource.written, ensure_ascii=False, separators=(",", ":")).encode()
+    if len(value) > RESOURCE_BYTES_MAX:
         raise ValidationError(
-            f"{document} is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX}); split it"
+            f"{resource} is too large: {len(value)} bytes (maximum {RESOURCE_BYTES_MAX}); split it"
         )
     return value
 
 
-def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyDocument:
+def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyResource:
     """Parses the resource stored under a key. Raises `ValidationError` if the value is not a valid
     resource.
 
     This takes about a millisecond, so callers should decode large sets in batches.
     """
-    kind, name = document_of_key(key)
-    if len(value) > DOCUMENT_BYTES_MAX:
+    kind, name = resource_of_key(key)
+    if len(value) > RESOURCE_BYTES_MAX:
         raise ValidationError(
-            f"value is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX})"
+            f"value is too large: {len(value)} bytes (maximum {RESOURCE_BYTES_MAX})"
         )
     try:
         node = node_from_json(json.loads(value), "")
     except (ValueError, RecursionError) as error:
         raise ValidationError(f"value is not JSON: {error}") from None
     reader = Reader(scope._replace(namespace=name.namespace))
-    document, _ = _document(node, reader)
-    if document is None:
+    resource, _ = _resource(node, reader)
+    if resource is None:
         # Without an error there is a warning that the kind is not a mesh resource.
         problem = min(reader.problems, key=lambda each: each.is_warning)
         raise ValidationError(f"{problem.field}: {problem.text}" if problem.field else problem.text)
-    if (document.kind.lower(), document.name) != (kind, name):
-        raise ValidationError(f"value is {document}, which does not match its key")
-    return replace(document, created=created)
+    if (resource.kind.lower(), resource.name) != (kind, name):
+        raise ValidationError(f"value is {resource}, which does not match its key")
+    return replace(resource, created=created)
 
 
-def reread(document: AnyDocument, scope: Scope) -> AnyDocument:
+def reread(resource: AnyResource, scope: Scope) -> AnyResource:
     """Parses a resource again in another scope, where its host names may resolve differently."""
-    reader = Reader(scope._replace(namespace=document.name.namespace))
-    found, _ = _document(node_from_json(dict(document.written), ""), reader)
+    reader = Reader(scope._replace(namespace=resource.name.namespace))
+    found, _ = _resource(node_from_json(dict(resource.written), ""), reader)
     if found is None:
-        return document
-    return replace(found, created=document.created, remarks=document.remarks, lines=document.lines)
+        return resource
+    return replace(found, created=resource.created, remarks=resource.remarks, lines=resource.lines)

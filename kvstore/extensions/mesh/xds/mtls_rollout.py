@@ -49,10 +49,10 @@ class MtlsRollout:
                 asyncio.get_running_loop().call_later(stages * STAGE_S, self._expire, versions)
         if not self._accepted:
             return stored
-        others = [it for it in stored.documents if not isinstance(it.spec, PeerAuthentication)]
-        documents = (*others, *(self._sent[0] if self._sent else stored).peer_authentications)
+        others = [it for it in stored.resources if not isinstance(it.spec, PeerAuthentication)]
+        resources = (*others, *(self._sent[0] if self._sent else stored).peer_authentications)
         scope = Scope(domain=stored.domain)
-        return await asyncio.to_thread(Policies, documents, scope, (*self._accepted, stored))
+        return await asyncio.to_thread(Policies, resources, scope, (*self._accepted, stored))
 
     def _expire(self, versions: deque[Policies]) -> None:
         versions.popleft()

@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import decode, encode, read
-from kvstore.extensions.mesh.model import AnyDocument
+from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.workloads import ServiceView, Workload
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
@@ -34,17 +34,17 @@ STRICT = document("pa", "mtls: {mode: STRICT}")
 REGISTERED = Instance("shop", "web", "1", "10.9.9.9", {"main": 8080})
 
 
-def resources(*manifests: dict[str, Any]) -> tuple[AnyDocument, ...]:
+def resources(*manifests: dict[str, Any]) -> tuple[AnyResource, ...]:
     reading = read(yaml.dump_all(manifests), "f.yaml")
     assert not reading.errors
-    return reading.documents
+    return reading.resources
 
 
 def addresses(*manifests: dict[str, Any], port: int = 8080, of: Any = None) -> set[str]:
     return endpoint_addresses(HOST, port, *resources(*manifests), of=of or {})
 
 
-def warnings(*configured: AnyDocument, views: tuple[ServiceView, ...] = ()) -> list[str]:
+def warnings(*configured: AnyResource, views: tuple[ServiceView, ...] = ()) -> list[str]:
     return [f"{each.field}: {each.text}" for each in check(configured, views)]
 
 
@@ -132,7 +132,7 @@ def test_terminating_endpoints_are_the_last_resort() -> None:
     down = services(REGISTERED._replace(override=Status.DOWN))
     assert "10.0.0.3:3000" in addresses(WEB, unready, of=down)
     found = explain(PushContext(Policies(resources(WEB, ONE, unready)), {}), "web", "shop")
-    assert found.route_summaries[0].goals[0].instances == ("10.0.0.1",)
+    assert found.route_summaries[0].destinations[0].instances == ("10.0.0.1",)
     ready, others = (each.text for each in found.findings if each.topic == "endpoints")
     assert ready == "EndpointSlice shop/web-1: 1 of 1 ready on port 3000"
     assert "0 of 3 ready on port 3000; 10.0.0.2 (not ready), 10.0.0.3 (terminating)" in others

@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.explain.access import admission
 from kvstore.extensions.mesh.explain.descriptions import describe_subject, format_duration_ms
 from kvstore.extensions.mesh.issuers import format_key_status
 from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyDocument, of_kind
+from kvstore.extensions.mesh.model import AnyResource, of_kind
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import ISSUERS, Status
@@ -111,7 +111,7 @@ def test_policies_are_combined() -> None:
 
 
 def explain_with(
-    *documents: AnyDocument, called: str = "payment", caller: str = "order"
+    *documents: AnyResource, called: str = "payment", caller: str = "order"
 ) -> Explanation:
     world = PushContext(Policies(documents), SHOP)
     return explain(world, called, "shop", caller)
@@ -142,8 +142,8 @@ def test_only_routable_instances_are_listed() -> None:
     found = explain_with()
     (way,) = found.route_summaries
     assert (way.calls, way.timeout, way.retries) == ("", "", "2")
-    (goal,) = way.goals
-    assert (goal.instances, goal.others) == (
+    (destination,) = way.destinations
+    assert (destination.instances, destination.others) == (
         ("payment-1",),
         ("payment-2 (DOWN)", "payment-3 (weight 0)"),
     )
@@ -222,7 +222,7 @@ def test_route_actions_are_described() -> None:
             f"{answers}redirect: {{uri: /new}}}}\n- {{directResponse: {{status: 418}}}}",
         )
     )
-    assert [(way.calls, way.more, way.goals) for way in found.route_summaries] == [
+    assert [(way.calls, way.more, way.destinations) for way in found.route_summaries] == [
         ("path is /old or method is PUT", ("redirect to /new (301)",), ()),
         ("", ("direct response with status 418",), ()),
     ]
@@ -307,7 +307,10 @@ def test_tcp_routes_and_external_hosts() -> None:
         "{destination: {host: payment}, weight: 3}]}]"
     )
     found = explain_with(document("vs", split), called="database")
-    assert [(goal.host, goal.share) for goal in found.route_summaries[0].goals] == [
+    assert [
+        (destination.host, destination.share)
+        for destination in found.route_summaries[0].destinations
+    ] == [
         ("database.shop", 0.25),
         ("payment.shop", 0.75),
     ]
@@ -317,7 +320,7 @@ def test_tcp_routes_and_external_hosts() -> None:
     )
     found = explain_with(entry, called="api.example.com")
     assert (found.host, found.service, found.port) == ("api.example.com", None, 443)
-    assert found.route_summaries[0].goals[0].instances == ("api.example.com",)
+    assert found.route_summaries[0].destinations[0].instances == ("api.example.com",)
     assert found.is_known
     assert not explain_with(called="missing").is_known
 
@@ -327,7 +330,7 @@ def test_jwt_issuers_are_reported() -> None:
         document("ra", "jwtRules: [{issuer: https://login.example.com, jwks: '{\"keys\": []}'}]")
     )
     assert topics(found)["tokens"][1].endswith("verifies tokens from https://login.example.com")
-    assert [str(each) for each in found.documents] == ["RequestAuthentication shop/a"]
+    assert [str(each) for each in found.resources] == ["RequestAuthentication shop/a"]
 
 
 def test_missing_issuer_keys_are_reported() -> None:
@@ -364,10 +367,10 @@ def test_every_field_can_be_explained() -> None:
         text = text.replace(word, value)
     found = read(text, "every_field.yaml", Scope("shop"))
     assert not found.errors
-    hosts = {host for each in found.documents for host in describe_subject(each).split(", ")}
+    hosts = {host for each in found.resources for host in describe_subject(each).split(", ")}
     for host in (host for host in hosts if re.fullmatch(r"[a-z.]+", host)):
         for caller in ("order", "script", ""):
-            explained = explain_with(*found.documents, called=host, caller=caller)
+            explained = explain_with(*found.resources, called=host, caller=caller)
             assert explained.is_known, host
             assert all(each.text.isprintable() for each in explained.findings)
 

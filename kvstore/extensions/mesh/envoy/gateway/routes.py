@@ -30,7 +30,6 @@ from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, 
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import struct
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
@@ -38,7 +37,7 @@ from kvstore.extensions.mesh.envoy.principals import claim
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import (
     UNNORMALIZED,
@@ -47,6 +46,9 @@ from kvstore.extensions.mesh.path_normalization import (
 )
 from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
+
+MAINTENANCE_S: Final = 60
+"""The `Retry-After` value for a service under maintenance."""
 
 AMBIGUOUS_PATH: Final = "ambiguous_path"
 """The name of the route that takes a host's requests before their paths are normalized."""
@@ -72,14 +74,14 @@ class GatewayRoutes:
         assert settings is not None
         self._is_open = settings.is_open
         self._context = context
-        self._maker = RouteBuilder(context, port)
+        self._builder = RouteBuilder(context, port)
         self._certificates = ClientCertificates(context.push.policies)
         self._closed: dict[Host, str] = {}
 
     @property
     def clusters(self) -> Iterable[str]:
         """The clusters that receive requests or mirrored requests."""
-        found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
+        found = (*self._builder.clusters, *self._builder.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
     def of(self, entries: Sequence[RouteEntry]) -> list[Route]:
@@ -88,23 +90,23 @@ class GatewayRoutes:
         found = list(self._path_guard(entries))
         rest: list[Route] = []
         ended, parameter = b"", ""
-        for document, route in entries:
-            if document.key == ended:
+        for resource, route in entries:
+            if resource.key == ended:
                 continue
             matches = route.match or (HttpMatch(),)
-            for match, built in zip(matches, self._maker.routes(route), strict=True):
+            for match, built in zip(matches, self._builder.routes(route), strict=True):
                 _match_claims(built, match)
-                self._certificates.add_to_route(document, built)
-                finished = [*self._finished(RouteEntry(document, route), built)]
-                notes = RouteEntry(document, route).notes
-                if notes.key_parameter or notes.key_header:
-                    parameter = notes.key_parameter or parameter
+                self._certificates.add_to_route(resource, built)
+                finished = [*self._finished(RouteEntry(resource, route), built)]
+                annotations = RouteEntry(resource, route).annotations
+                if annotations.key_parameter or annotations.key_header:
+                    parameter = annotations.key_parameter or parameter
                     for each in finished:
-                        take_from_url(each, notes.key_parameter, notes.key_header)
+                        take_from_url(each, annotations.key_parameter, annotations.key_header)
                 if not is_catch_all(match):
                     found += finished
                     continue
-                ended = document.key
+                ended = resource.key
                 if not rest:
                     rest += finished
         if parameter and not rest:
@@ -130,8 +132,8 @@ class GatewayRoutes:
             yield _ambiguous(ambiguous_paths(()))
 
     def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
-        notes = entry.notes
-        if message := notes.maintenance or self._maintenance_message(entry.route):
+        annotations = entry.annotations
+        if message := annotations.maintenance or self._maintenance_message(entry.route):
             yield under_maintenance(built.match, message)
             return
         requires_key = entry.requires_key(self._is_open)
@@ -143,12 +145,12 @@ class GatewayRoutes:
             require_no_key(built)
         if built.HasField("route"):
             if not requires_key:
-                add_rate_limits(built, entry.document, notes)
+                add_rate_limits(built, entry.resource, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
             yield _for_grpc(built)
-            if notes.body_bytes_max:
-                yield from _limits(built, notes.body_bytes_max)
+            if annotations.body_bytes_max:
+                yield from _limits(built, annotations.body_bytes_max)
         yield built
 
     def _maintenance_message(self, route: HttpRoute) -> str:
@@ -160,8 +162,8 @@ class GatewayRoutes:
     def _maintenance(self, host: Host) -> str:
         if host not in self._closed:
             policies, caller = self._context.push.policies, self._context.caller
-            document = virtual_service_of(policies, host, caller).document
-            self._closed[host] = document.spec.notes.maintenance if document else ""
+            resource = virtual_service_of(policies, host, caller).resource
+            self._closed[host] = resource.spec.annotations.maintenance if resource else ""
         return self._closed[host]
 
 
@@ -207,13 +209,13 @@ def _match_claims(built: Route, match: HttpMatch) -> None:
 class RouteEntry(NamedTuple):
     """A route together with its resource."""
 
-    document: Document[VirtualService]
+    resource: MeshResource[VirtualService]
     route: HttpRoute
 
     @property
-    def notes(self) -> GatewayAnnotations:
+    def annotations(self) -> GatewayAnnotations:
         """The annotations that apply to this route."""
-        return self.route.notes or self.document.spec.notes
+        return self.route.annotations or self.resource.spec.annotations
 
     @property
     def paths(self) -> list[StringMatch]:
@@ -231,7 +233,7 @@ class RouteEntry(NamedTuple):
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
-        is_open = self.route.name in self.notes.open_routes or self.notes.is_open
+        is_open = self.route.name in self.annotations.open_routes or self.annotations.is_open
         return not (is_gateway_open if is_open is None else is_open)
 
 
@@ -241,9 +243,9 @@ def is_split(entries: Iterable[RouteEntry], is_gateway_open: bool) -> bool:
     checks = [
         (
             each.requires_key(is_gateway_open),
-            (each.notes.limit or each.notes.limit_by_address)
-            and (each.notes.owner or each.document.key),
-            each.notes.body_bytes_max,
+            (each.annotations.limit or each.annotations.limit_by_address)
+            and (each.annotations.owner or each.resource.key),
+            each.annotations.body_bytes_max,
             [
                 (it.claims, it.without_claims)
                 for it in each.route.match
@@ -266,28 +268,28 @@ def merged_routes(
     """Merges the routes of these servers by host name."""
     found: dict[str, dict[bytes, list[RouteEntry]]] = {}
     for each in servers:
-        for document, routes in services_of(context, each):
-            for host in hosts_of(each.server, document) if routes.http else ():
+        for resource, routes in services_of(context, each):
+            for host in hosts_of(each.server, resource) if routes.http else ():
                 # A resource may be bound to several Gateways that share a port.
-                known = found.setdefault(host, {}).setdefault(document.key, [])
-                new = (RouteEntry(document, route) for route in routes.http)
+                known = found.setdefault(host, {}).setdefault(resource.key, [])
+                new = (RouteEntry(resource, route) for route in routes.http)
                 known += [entry for entry in new if entry not in known]
     return {
-        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].document.age))
+        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].resource.age))
         for host, by_key in found.items()
     }
 
 
-def _ordered(documents: list[list[RouteEntry]]) -> list[RouteEntry]:
-    routes = [[entry.route for entry in entries] for entries in documents]
-    return [RouteEntry(documents[at][0].document, route) for at, route in longest_first(routes)]
+def _ordered(resources: list[list[RouteEntry]]) -> list[RouteEntry]:
+    routes = [[entry.route for entry in entries] for entries in resources]
+    return [RouteEntry(resources[at][0].resource, route) for at, route in longest_first(routes)]
 
 
 def services_of(
-    context: TranslationContext, served: BoundServer
-) -> Iterator[tuple[Document[VirtualService], Routes]]:
+    context: TranslationContext, bound: BoundServer
+) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, with their routes for it."""
-    for found in bound_to(context.push.policies, served.gateway, served.server, context.caller):
+    for found in bound_to(context.push.policies, bound.gateway, bound.server, context.caller):
         context.depend_on(found[0])
         yield found
 
@@ -428,14 +430,14 @@ def is_catch_all(match: HttpMatch) -> bool:
     return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
 
 
-def longest_first(documents: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
+def longest_first(resources: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
     """Returns the routes of all resources in evaluation order, each with its resource's index.
-    `documents` must be sorted oldest first."""
-    if len(documents) == 1:
-        return [(0, route) for route in documents[0]]
+    `resources` must be sorted oldest first."""
+    if len(resources) == 1:
+        return [(0, route) for route in resources[0]]
     found = [
         (-rank, number, at, single.route)
-        for number, routes in enumerate(documents)
+        for number, routes in enumerate(resources)
         for at, (rank, single) in enumerate(
             _ranked(single for route in routes for single in _split_matches(route))
         )
