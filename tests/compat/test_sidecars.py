@@ -54,7 +54,9 @@ class MeshSetup:
         self.cluster = cluster
         self.client = Client(cluster.endpoints)
         self.agents: list[Agent] = []
-        self.ports = free_ports(4)
+        # A sidecar prefers its application's port plus 10,000. That must be neither an ephemeral
+        # port nor one of `free_ports`, which are even.
+        self.ports = [10_001 + port % 10_000 for port in free_ports(4)]
         self.zipkin, self.otlp = ZipkinCollector(), OtlpCollector()
 
     def begin(self) -> None:
