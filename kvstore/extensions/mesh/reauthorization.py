@@ -18,11 +18,10 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.limits import (
-    REGEX_CACHE_SIZE,
-    REPORT_HOST_CHARS_MAX,
-    REPORT_PATH_CHARS_MAX,
-)
+from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
+
+REGEX_CACHE_SIZE: Final = 4_096
+"""Number of regular expression results to cache."""
 
 Rules: TypeAlias = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""
@@ -39,7 +38,7 @@ _DENY_ALL: Final[Rules] = {"action": "ALLOW"}
 class OpenStream(NamedTuple):
     """An open connection or in-flight request."""
 
-    place: str
+    location: str
     near: str
     """The proxy's local address, such as `10.0.0.5:8080`."""
     far: str
@@ -62,9 +61,9 @@ def parse_stream_report(line: str) -> OpenStream | None:
         return None
     try:
         report = json.loads(line)
-        place = report.pop(LOCATION_FIELD)
+        location = report.pop(LOCATION_FIELD)
         fields = {name: str(value) for name, value in report.items() if value is not None}
-        return OpenStream(place, **fields)
+        return OpenStream(location, **fields)
     except (ValueError, TypeError, AttributeError, KeyError):
         return None
 
@@ -97,8 +96,8 @@ class ActiveRules(NamedTuple):
     def denies(self, stream: OpenStream) -> bool:
         """Returns whether an open stream would now certainly be denied."""
         if stream.method:
-            return is_denied(stream, self.requests.get(stream.place, ()))
-        chains = self.connections.get(stream.place, {})
+            return is_denied(stream, self.requests.get(stream.location, ()))
+        chains = self.connections.get(stream.location, {})
         if "" in chains or not chains:  # a gateway applies the same rules to all connections
             return is_denied(stream, chains.get("", ()))
         chain = "mutual-tls" if stream.caller else "plain"

@@ -42,7 +42,6 @@ from kvstore.extensions.mesh.common_types import (
     is_visible,
 )
 from kvstore.extensions.mesh.envoy.backends import Port, port_of
-from kvstore.extensions.mesh.envoy.limits import RETRY_BUFFER_BYTES
 from kvstore.extensions.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.extensions.mesh.envoy.messages import Message, boolean, duration, number, packed
 from kvstore.extensions.mesh.envoy.names import (
@@ -73,6 +72,9 @@ from kvstore.extensions.mesh.routing import (
 from kvstore.extensions.mesh.traffic import ConsistentHash
 from kvstore.model.names import ServiceName
 
+RETRY_BUFFER_BYTES: Final = 16_384
+"""Request size up to which an inbound sidecar buffers a request so that it can retry it."""
+
 
 def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
     """Builds a route configuration."""
@@ -84,10 +86,10 @@ def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
     )
 
 
-def host_table(name: str, host: Host, port: int, maker: RouteBuilder) -> RouteConfiguration:
+def host_table(name: str, host: Host, port: int, builder: RouteBuilder) -> RouteConfiguration:
     """Builds the route configuration for one host's listener."""
-    routes = list(maker.routes_of(host))
-    names = _names(host, maker.context)
+    routes = list(builder.routes_of(host))
+    names = _names(host, builder.context)
     for route in routes:
         route.decorator.CopyFrom(span_name(host, port))
         for header in route.match.headers:
@@ -208,10 +210,10 @@ def proxy_table(name: str, context: TranslationContext) -> tuple[RouteConfigurat
             if not free:
                 continue
             taken.update(free)
-            maker = RouteBuilder(context, port)
-            routes = [_TUNNEL, *maker.routes_of(host)]
+            builder = RouteBuilder(context, port)
+            routes = [_TUNNEL, *builder.routes_of(host)]
             hosts.append(VirtualHost(name=f"{host.name}:{port}", domains=free, routes=routes))
-            mirrors.update(maker.mirrors)
+            mirrors.update(builder.mirrors)
     namespaces = {context.client.namespace, *(each.namespace for each in context.service_names())}
     service = _service_route(namespaces, context.push.domain, context.retries)
     rest = [_TUNNEL, *_reserved_routes(service), service, _PASSTHROUGH_ROUTE]
@@ -225,8 +227,8 @@ def _configured_hosts(context: TranslationContext) -> list[Host]:
     context.routes_of.add(ANY_HOST)
     hosts = {
         host.name: host
-        for documents in (policies.virtual_services, policies.service_entries)
-        for each in documents
+        for resources in (policies.virtual_services, policies.service_entries)
+        for each in resources
         if is_visible(each.spec.export_to, context.client.namespace)
         for host in each.spec.hosts
         if not (may_read and host.service) or may_read(host.service)

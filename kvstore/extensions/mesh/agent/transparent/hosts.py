@@ -21,13 +21,7 @@ from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
-from kvstore.extensions.mesh.agent.transparent.limits import (
-    LOOKUP_TIMEOUT_S,
-    NAMES_MAX,
-    PORTS_MAX,
-    REFRESH_S,
-    VIRTUAL,
-)
+from kvstore.extensions.mesh.agent.transparent.limits import VIRTUAL
 from kvstore.extensions.mesh.common_types import (
     ServicePort,
     application_ports,
@@ -37,17 +31,27 @@ from kvstore.extensions.mesh.common_types import (
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT
 from kvstore.extensions.mesh.names import (
     DOMAIN,
-    DocumentName,
     Host,
+    ResourceName,
     Scope,
     covers,
-    document_key,
     parse_host,
+    resource_key,
 )
 from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
 
 _LOG = logging.getLogger(__name__)
+
+REFRESH_S: Final = 5.0
+"""Refresh interval for cached names."""
+LOOKUP_TIMEOUT_S: Final = 1.0
+"""Timeout for looking up a name in the cluster, and the retry delay after a failure."""
+NAMES_MAX: Final = 4_096
+"""Size of the name cache."""
+PORTS_MAX: Final = 1_024
+"""Maximum total number of upstream ports, matching the members' limit (`CALLS_MAX` in
+`kvstore.extensions.mesh.envoy`)."""
 _ALL: Final = Selection(health=Health.ALL)
 _FULL: Final = (".svc", f".svc.{DOMAIN}")
 """Names with these suffixes are never forwarded to other name servers."""
@@ -123,18 +127,18 @@ class Hosts:
             raise UnknownServiceError(name)
         return state.address
 
-    async def add_upstream(self, call: Upstream) -> UpstreamAddress:
+    async def add_upstream(self, upstream: Upstream) -> UpstreamAddress:
         """Assigns an address to a configured upstream before the application resolves it."""
-        host = parse_host(call.host, self._scope)
+        host = parse_host(upstream.host, self._scope)
         state = self._states.get(host) or self._add_state(host)
         await self._refresh(host, state)
-        if call.port:
+        if upstream.port:
             named = {port: name for name, port in state.ports.items()}
-            requested = {named.get(call.port, str(call.port)): call.port}
+            requested = {named.get(upstream.port, str(upstream.port)): upstream.port}
             await self._assign(host, state, requested | dict(state.ports))
         elif not state.ports:
             await self._assign(host, state, {"main": DEFAULT_PORT})
-        return UpstreamAddress(call.variable_prefix, state.address, state.ports)
+        return UpstreamAddress(upstream.variable_prefix, state.address, state.ports)
 
     def _add_state(self, host: Host) -> _HostState:
         """Adds a cache entry. If the cache is full, first evicts the names without an address."""
@@ -264,9 +268,9 @@ class ServiceEntryHosts:
     def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
         from kvstore.extensions.mesh.manifest_parser import decode
 
-        name = DocumentName(resource.name.namespace, resource.name.name)
+        name = ResourceName(resource.name.namespace, resource.name.name)
         try:
-            spec = decode(document_key(resource.name.kind, name), resource.value).spec
+            spec = decode(resource_key(resource.name.kind, name), resource.value).spec
         except ValidationError:
             return  # members report invalid resources
         if isinstance(spec, KubernetesService):

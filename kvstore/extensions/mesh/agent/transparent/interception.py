@@ -46,6 +46,11 @@ from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import ProbeResult
 
 _LOG = logging.getLogger(__name__)
+
+LISTENER_TIMEOUT_S: Final = 3.0
+"""Time allowed for Envoy to start listening for a new upstream."""
+LISTENER_POLL_S: Final = 0.005
+"""Initial delay of the exponential backoff for polling that."""
 _PROBE_ADDRESSES: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses, used only for route lookups. No packets are sent."""
 
@@ -60,9 +65,9 @@ class Interception:
         network namespace."""
         self._config = config
         self._proxy = proxy
-        self._own = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
+        self._namespace = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
         self._network: DedicatedNetwork | SharedNetwork = (
-            DedicatedNetwork(config, self._own, proxy.directory)
+            DedicatedNetwork(config, self._namespace, proxy.directory)
             if has_process
             else SharedNetwork(proxy.directory, _name_servers())
         )
@@ -83,7 +88,7 @@ class Interception:
         redirected = {
             "listen": [format_address(ip, limits.LISTEN_PORT) for ip in _wildcard_addresses()],
             "virtual": [str(limits.VIRTUAL)],
-            "own": ["127.0.0.0/8", "::1", *self._own.addresses],
+            "own": ["127.0.0.0/8", "::1", *self._namespace.addresses],
             **self._network.node_metadata,
         }
         outbound = self._hosts.outbound
@@ -97,7 +102,7 @@ class Interception:
 
         `agent_ports` are the agent's own listeners. Raises StartError.
         """
-        if limits.LISTEN_PORT in self._own.ports:
+        if limits.LISTEN_PORT in self._namespace.ports:
             raise StartError(
                 AgentExit.USAGE,
                 f"--transparent: port {limits.LISTEN_PORT} is reserved for the sidecar",
@@ -141,7 +146,7 @@ class Interception:
         self._proxy.rewrite()
         outbound = tuple(outbound)
         clock = asyncio.get_running_loop().time
-        polls, end = 0, clock() + limits.LISTENER_TIMEOUT_S
+        polls, end = 0, clock() + LISTENER_TIMEOUT_S
         hosts_by_address = {each.listen[0]: each.host for each in outbound}
         try:
             while clock() < end:
@@ -153,9 +158,7 @@ class Interception:
                         *(self._request_cluster(at, hosts_by_address[at]) for at in missing)
                     )
                 polls += 1
-                await asyncio.sleep(
-                    exponential_s(polls, limits.LISTENER_POLL_S, limits.LISTENER_TIMEOUT_S)
-                )
+                await asyncio.sleep(exponential_s(polls, LISTENER_POLL_S, LISTENER_TIMEOUT_S))
             problem = f"not listening on {', '.join(sorted(missing))}"
         except (AdminError, OSError) as error:
             problem = str(error)

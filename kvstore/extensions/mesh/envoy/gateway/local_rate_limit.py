@@ -27,9 +27,12 @@ from envoy.type.v3.token_bucket_pb2 import TokenBucket
 from kvstore.extensions.mesh.envoy.filters import http_filter
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
-from kvstore.extensions.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.routing import VirtualService
+
+RATE_LIMIT_ADDRESSES_MAX: Final = 10_000
+"""Number of client addresses that a gateway tracks per rate limit. Beyond that, the least recently
+seen is evicted."""
 
 _FILTER: Final = "envoy.filters.http.local_ratelimit"
 _ALL, _EACH = "document", "document_by_address"
@@ -47,26 +50,26 @@ def rate_limit_filter() -> http.HttpFilter:
 
 
 def add_rate_limits(
-    route: Route, document: Document[VirtualService], notes: GatewayAnnotations
+    route: Route, resource: MeshResource[VirtualService], annotations: GatewayAnnotations
 ) -> None:
     """Adds rate limit actions to a route that requires no API key."""
-    for key, _ in _limits(notes):
-        name = {"descriptor_key": key, "descriptor_value": _owner(document, notes)}
+    for key, _ in _limits(annotations):
+        name = {"descriptor_key": key, "descriptor_value": _owner(resource, annotations)}
         actions = [RateLimit.Action(generic_key=name)]
         if key == _EACH:
             actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
         route.route.rate_limits.add(actions=actions)
 
 
-def _limits(notes: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
-    if notes.limit:
-        yield _ALL, notes.limit
-    if notes.limit_by_address:
-        yield _EACH, notes.limit_by_address
+def _limits(annotations: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
+    if annotations.limit:
+        yield _ALL, annotations.limit
+    if annotations.limit_by_address:
+        yield _EACH, annotations.limit_by_address
 
 
-def _owner(document: Document[VirtualService], notes: GatewayAnnotations) -> str:
-    return notes.owner or document.key.decode()
+def _owner(resource: MeshResource[VirtualService], annotations: GatewayAnnotations) -> str:
+    return annotations.owner or resource.key.decode()
 
 
 def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
@@ -77,16 +80,19 @@ def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
 
 
 def add_token_buckets(
-    table: RouteConfiguration, documents: Iterable[Document[VirtualService]]
+    table: RouteConfiguration, resources: Iterable[MeshResource[VirtualService]]
 ) -> None:
     """Adds the token buckets of all resources to a route configuration."""
     # Envoy rejects duplicate descriptors.
     buckets = {
-        (key, _owner(document, notes)): rate
-        for document in documents
-        for notes in (document.spec.notes, *(route.notes for route in document.spec.http))
-        if notes
-        for key, rate in _limits(notes)
+        (key, _owner(resource, annotations)): rate
+        for resource in resources
+        for annotations in (
+            resource.spec.annotations,
+            *(route.annotations for route in resource.spec.http),
+        )
+        if annotations
+        for key, rate in _limits(annotations)
     }
     if buckets:
         config = LocalRateLimit(

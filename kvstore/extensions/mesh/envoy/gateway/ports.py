@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
     XdsClient,
 )
 from kvstore.extensions.mesh.gateway import Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.model import Document
+from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import selected
 
@@ -32,7 +32,7 @@ _SOCKET_FILE: Final = "unix://"
 class BoundServer(NamedTuple):
     """A server together with its Gateway resource."""
 
-    gateway: Document[Gateway]
+    gateway: MeshResource[Gateway]
     server: Server
 
     @property
@@ -90,11 +90,11 @@ class GatewayPort:
                 found.setdefault(self.table_of(each), []).append(each)
         return found
 
-    def table_of(self, served: BoundServer) -> str:
+    def table_of(self, bound: BoundServer) -> str:
         """Returns the name of a server's route configuration."""
-        if not served.decrypts:
+        if not bound.decrypts:
             return self.name
-        return f"{self.name}|{served.gateway.name}|{served.server.port_name}"
+        return f"{self.name}|{bound.gateway.name}|{bound.server.port_name}"
 
 
 def gateway_ports_of(policies: Policies, client: XdsClient) -> dict[str, GatewayPort]:

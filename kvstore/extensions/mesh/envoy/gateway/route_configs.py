@@ -44,11 +44,6 @@ from kvstore.extensions.mesh.envoy.gateway.routes import (
     unknown_host,
 )
 from kvstore.extensions.mesh.envoy.gateway.security import secure_table
-from kvstore.extensions.mesh.envoy.limits import (
-    GATEWAY_HOST_CACHE_SIZE,
-    SERVICES_IN_A_STEP,
-    SORTED_IN_A_STEP,
-)
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration, embedded
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT, KEY_FILTER, ClusterName, by_grpc
@@ -62,6 +57,13 @@ from kvstore.extensions.mesh.precedence import routes_for, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
 from kvstore.model.names import ServiceName
 
+GATEWAY_HOST_CACHE_SIZE: Final = 65_536
+"""Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
+SERVICES_IN_A_STEP: Final = 10
+"""Number of built-in virtual hosts to build before yielding. An uncached one takes 0.1 ms."""
+SORTED_IN_A_STEP: Final = 500
+"""Number of service names to sort before yielding."""
+
 _HTTPS: Final = 443
 
 
@@ -71,7 +73,7 @@ def gateway_table(
     """Builds a route configuration incrementally. Returns its bytes and the clusters that it
     uses."""
     found = _Table(context, gateway_port)
-    yield from found.add_documents(gateway_port.tables[name])
+    yield from found.add_resources(gateway_port.tables[name])
     found.add_misdirected(name)
     if name == gateway_port.name and gateway_port.own:
         yield from found.add_services()
@@ -115,7 +117,7 @@ class _Table:
 
     # ---- configured hosts ----------------------------------------------------------------------
 
-    def add_documents(self, servers: Iterable[BoundServer]) -> Iterator[None]:
+    def add_resources(self, servers: Iterable[BoundServer]) -> Iterator[None]:
         """Adds the hosts of Gateway resources, yielding after each."""
         routed = []
         for each in servers:
@@ -139,19 +141,19 @@ class _Table:
             yield
         self._lead_to(routes)
 
-    def _redirect(self, served: BoundServer) -> None:
+    def _redirect(self, bound: BoundServer) -> None:
         """Adds the HTTPS redirect. Requests that a trusted proxy received over HTTPS are routed
         normally."""
-        port, is_default_port = _secure_port(served, self._settings)
+        port, is_default_port = _secure_port(bound, self._settings)
         redirects = to_https(port, is_default_port=is_default_port)
         if self._context.trusted_hops:
             for each in redirects:
                 each.match.headers.append(_IS_PLAINTEXT)
-            routes = GatewayRoutes(self._context, served.server.port)
-            for domain, entries in merged_routes(self._context, [served]).items():
+            routes = GatewayRoutes(self._context, bound.server.port)
+            for domain, entries in merged_routes(self._context, [bound]).items():
                 self._add(domain, [domain], [*redirects, *routes.of(entries)])
             self._lead_to(routes)
-        for host in served.server.hosts:
+        for host in bound.server.hosts:
             self._add(host.name, [host.name], redirects)
 
     def _lead_to(self, routes: GatewayRoutes) -> None:
@@ -258,15 +260,15 @@ class _Table:
     def _mesh_routes(self, host: Host, port: int) -> list[RouteEntry]:
         """Returns the mesh routes of a service."""
         context = self._context
-        document = virtual_service_of(context.push.policies, host, context.caller).document
-        if document is None:
+        resource = virtual_service_of(context.push.policies, host, context.caller).resource
+        if resource is None:
             return []
-        context.depend_on(document)
+        context.depend_on(resource)
         called = backend_of(context, host, port).port.number
         target = Target(Destination(host))
         default_route = HttpRoute("default", route=(target,), retries=context.retries)
-        routes = routes_for(document.spec, context.caller, called).http or (default_route,)
-        return [RouteEntry(document, route) for route in routes]
+        routes = routes_for(resource.spec, context.caller, called).http or (default_route,)
+        return [RouteEntry(resource, route) for route in routes]
 
 
 def _sorted(names: list[ServiceName]) -> Generator[None, None, Iterator[ServiceName]]:
@@ -304,9 +306,9 @@ _IS_WEB_CALL: Final = header_match(
 )
 
 
-def _secure_port(served: BoundServer, settings: GatewaySettings) -> tuple[int, bool]:
+def _secure_port(bound: BoundServer, settings: GatewaySettings) -> tuple[int, bool]:
     """Returns the actual HTTPS port of the same Gateway, and whether it is configured as 443."""
-    servers = served.gateway.spec.servers
+    servers = bound.gateway.spec.servers
     number = next((each.port for each in servers if each.protocol.is_encrypted), _HTTPS)
     own = [each.at.port for each in settings.listen if each.is_secure]
     is_taken = number in own or not own
