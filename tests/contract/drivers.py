@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import count
@@ -53,7 +54,7 @@ def new_name() -> str:
     return f"r{uuid4().hex[:12]}"
 
 
-class Driver:
+class Driver(ABC):
     """A client of one API that never retries. Its methods raise RequestError."""
 
     listener: ClassVar[str]
@@ -75,17 +76,17 @@ class Driver:
         self.credential = credential
         self.port = member.port(self.listener, credential)
 
+    @abstractmethod
     def write(self, name: str) -> None:
         """Creates a record that lasts for at least ten minutes."""
-        raise NotImplementedError
 
+    @abstractmethod
     def read(self, name: str) -> bool:
         """Returns whether the member shows the record."""
-        raise NotImplementedError
 
+    @abstractmethod
     def pipeline(self, name: str) -> Iterator[bytes]:
         """Yields the bytes of a connection that reads the record again and again."""
-        raise NotImplementedError
 
 
 # ---- protocols -----------------------------------------------------------------------------------
@@ -94,13 +95,13 @@ class Driver:
 class HttpDriver(Driver):
     """Sends a token as a bearer token, and a password with Basic authentication."""
 
+    @abstractmethod
     def write_request(self, name: str) -> tuple[str, str, Any]:
         """Returns the method, the path and the JSON body."""
-        raise NotImplementedError
 
+    @abstractmethod
     def read_request(self, name: str) -> tuple[str, str, Any]:
         """Like `write_request`. The response must contain `VALUE` if the record exists."""
-        raise NotImplementedError
 
     def headers(self) -> dict[str, str]:
         user, password, token, _ = self.credential

@@ -27,13 +27,14 @@ import pytest
 from dns.message import make_query
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
+from kvstore.base.extension import prefix_flags
 from kvstore.client import Client, users
 from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
 from tests.contract import drivers
-from tests.contract.declarations import DNS, HTTP, RPCS
+from tests.contract.declarations import DNS, HTTP, RPCS, owned_rows
 from tests.contract.drivers import (
     DRIVERS,
     ONE_PER_API,
@@ -222,10 +223,22 @@ def test_a_revoked_permission_applies_to_every_credential(
 
 @jwt_is_slow
 @each_login_driver
+def test_read_permission_allows_only_reads(secured: Secured, driver: type[Driver]) -> None:
+    name, role = secured.records[driver], new_name()
+    owned = (row.prefix for _, row in owned_rows())
+    secured.root.call(users.role_add(role))
+    for prefix in (name, f"/kvstore/services/default/{name}/", *prefix_flags().values(), *owned):
+        secured.root.call(users.role_grant_permission(role, prefix, prefix=True, read=True))
+    for kind, credential in secured.credentials(secured.add_user(role), driver):
+        assert secured.outcome(driver, credential) == (SERVED, REJECTED), kind
+
+
+@jwt_is_slow
+@each_login_driver
 def test_missing_and_wrong_credentials_are_rejected(secured: Secured, driver: type[Driver]) -> None:
     user = secured.add_user()
     # A certificate names no user without --client-cert-auth.
-    unknown = secured.ca.issue("nobody" if secured.login_kind == "simple" else user)
+    unknown = secured.ca.issue("unknown" if secured.login_kind == "simple" else user)
     for credential in (
         ANONYMOUS,
         Credential(token="wrong"),
