@@ -36,7 +36,7 @@ from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
 from tests.unit.extensions.eureka.eureka import record
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(1200)]
 
 TTL_S = 20
 
