@@ -1,9 +1,8 @@
 """Collects the key prefixes that the core and the extensions own, to restore and mirror them.
 
 Every prefix needs a row, here or in an extension's `owned_keys`, and in
-docs/how-to/point-in-time-restore.md. An internal key without one is never written, because its
-owner is not installed and its invariants are unknown. Any other key belongs to the user, and is
-copied as it is.
+docs/how-to/point-in-time-restore.md. Any other key belongs to the user, and is copied as it is.
+Without the extensions, an unknown key under /kvstore/ may be one of theirs, so it is skipped.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class OwnedKeys:
             Row.of(names.TLS_CHECKERS_PREFIX, LOCAL),
             Row.of(names.EXTENDED_CHECKERS_PREFIX, LOCAL),
             *(row for owner in self.owners for row in owner.rows()),
-            Row.of(INTERNAL_PREFIX, _NO_OWNER),
+            Row.of(INTERNAL_PREFIX, AS_IS if extensions else _NO_OWNER),
             *(Row.of(as_bytes(values[flag]), _NO_OWNER) for flag in values if flag not in defaults),
             Row.of(b"", Rule(*checks), b""),
         ]

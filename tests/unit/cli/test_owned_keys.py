@@ -82,6 +82,13 @@ def test_keys_of_a_missing_extension_are_never_written(monkeypatch: pytest.Monke
     assert is_written(b"app/a") == is_written(b"/kvstore/namespaces/a") == {True}
 
 
+def test_user_key_under_the_internal_prefix_is_copied() -> None:
+    key, pending = b"/kvstore/app/a", PendingWrites(lambda _keys, _prefix: (), ())
+    for rule in (OWNED.row(key).restore, OWNED.row(key).mirror):
+        copy = Copy(key, KeyValue(key=key, value=b"1"), rule, key, rule, pending.get)
+        assert rule.skip_reason(pending, copy) == ""
+
+
 def test_no_row_hides_another() -> None:
     assert all(OWNED.row(row.prefix) is row for row in OWNED.rows)
 
