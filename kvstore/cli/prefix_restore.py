@@ -123,7 +123,7 @@ def compare(
         old, scope = copy.original, selection.owned.row(copy.key).scope
         if isinstance(copy.rule, Excluded):
             return copy.rule.reason
-        if not selection.prefix.startswith(scope):
+        if copy.key.startswith(scope) and not selection.prefix.startswith(scope):
             return f"internal key; restore it with a prefix that starts with {scope.decode()}"
         if old is None and not options.delete_extra:
             return "not in the backup; see --delete-extra"

@@ -138,7 +138,7 @@ class Row(NamedTuple):
     restore: Rule
     mirror: Rule
     scope: bytes = INTERNAL_PREFIX
-    """A restore includes them only if its own prefix starts with this."""
+    """A restore includes the keys under this prefix only if its own prefix starts with it."""
     companions: tuple[bytes, ...] = ()
     """The other prefixes that a restore of these keys reads from the backup."""
 

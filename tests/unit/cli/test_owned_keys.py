@@ -13,7 +13,8 @@ import pytest
 from kvstore.base.extension import prefix_flags
 from kvstore.cli import owned_keys
 from kvstore.cli.owned_keys import OwnedKeys
-from kvstore.model.key_copies import Copy, PendingWrites
+from kvstore.cli.prefix_restore import PrefixOptions, Selection, compare
+from kvstore.model.key_copies import AS_IS, Copy, PendingWrites, Row
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.server.flags import FLAGS
 from kvstore.store.statemachine.znodes.paths import Keys
@@ -80,6 +81,28 @@ def test_keys_of_a_missing_extension_are_never_written(monkeypatch: pytest.Monke
     assert {b"/consul/kv/", b"/zookeeper/nodes/", b"/kvstore/gateway/clients/"} < set(prefixes)
     assert [each for each in prefixes if is_written(each + b"a") != {False}] == []
     assert is_written(b"app/a") == is_written(b"/kvstore/namespaces/a") == {True}
+
+
+@pytest.mark.parametrize(
+    ("key", "prefix", "reason"),
+    [
+        (b"/new/a", b"/new/", ""),
+        (b"/missing/a", b"/missing/", "belongs to an extension that is not installed"),
+        (b"/kvstore/new/a", b"/kvstore/", ""),
+        (
+            b"/kvstore/new/a",
+            b"/",
+            "internal key; restore it with a prefix that starts with /kvstore/",
+        ),
+    ],
+)
+def test_only_internal_keys_need_an_internal_prefix(key: bytes, prefix: bytes, reason: str) -> None:
+    owned = OwnedKeys({"missing-prefix": "/missing/"})
+    owned.rows[:0] = Row.of(b"/new/", AS_IS), Row.of(b"/kvstore/new/", AS_IS)
+    saved = {key: KeyValue(key=key, value=b"1")}
+    empty = Mock(**{"range.return_value": Mock(kvs=(), more=False)})
+    (found,) = compare(empty, Selection(prefix, owned), saved, PrefixOptions())
+    assert found.reason == reason
 
 
 def test_no_row_hides_another() -> None:
