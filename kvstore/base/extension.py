@@ -54,14 +54,14 @@ class Extension(NamedTuple):
     flags: Mapping[str, tuple[Flag, ...]] = _NONE
     """Its flags of `kvstore serve`, by heading."""
     listeners: tuple[str, ...] = ()
-    """Those flags that list client addresses. The core validates and binds them."""
+    """Those flags, listen-NAME, that list client addresses. The core validates and binds them."""
     local_port: LocalPort | None = None
     component: str = ""
     """Its part of a running member: a `kvstore.server.component.Configure` function."""
     always_on: bool = False
     """Whether `component` is loaded even if none of its flags is set."""
     rpcs: Mapping[str, Mapping[str, str]] = _NONE
-    """For each of its gRPC services, the methods under each `AccessRule`."""
+    """For each gRPC service, its methods by `AccessRule`, such as {"admin": "Put Delete"}."""
     tables: str = ""
     """The key prefixes that every member's catalog keeps in memory, even if the component is off:
     a tuple of `kvstore.registry.catalog_tables.TableSpec`."""
@@ -70,14 +70,15 @@ class Extension(NamedTuple):
     api_handlers: str = ""
     """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
     dns_names: str = ""
-    """Its names in the DNS server, even if the component is off: a `kvstore.server.dns.Names`."""
+    """Its sources of names that the DNS server parses, even if the component is off: a
+    `kvstore.server.dns.Names`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
 
     owned_keys: str = ""
     """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
     prefix_flag: str = ""
-    """The flag that sets the prefix of those of its keys that are outside /kvstore/."""
+    """The flag that sets the prefix of its keys outside /kvstore/. It must end in "-prefix"."""
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
@@ -88,7 +89,8 @@ class Extension(NamedTuple):
     backup_source: str = ""
     """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
     checks: str = ""
-    """Its checks for `kvstore doctor`, by name. One with an existing name adds to that check."""
+    """A mapping from names to the `Check`s of the doctor extension, which it must require. One with
+    an existing name adds to that check."""
 
     @property
     def name(self) -> str:

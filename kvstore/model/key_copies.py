@@ -168,7 +168,7 @@ class KeyOwner:
         self.prefix = prefix
 
     def rows(self) -> Sequence[Row]:
-        """Returns a row for each of its prefixes."""
+        """Returns a row for each of its prefixes. The first that matches a key applies."""
         return ()
 
     def select(self, path: str) -> tuple[bytes, Callable[[bytes], bool]]:
