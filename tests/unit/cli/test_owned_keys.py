@@ -105,6 +105,13 @@ def test_only_internal_keys_need_an_internal_prefix(key: bytes, prefix: bytes, r
     assert found.reason == reason
 
 
+def test_user_key_under_the_internal_prefix_is_copied() -> None:
+    key, pending = b"/kvstore/app/a", PendingWrites(lambda _keys, _prefix: (), ())
+    for rule in (OWNED.row(key).restore, OWNED.row(key).mirror):
+        copy = Copy(key, KeyValue(key=key, value=b"1"), rule, key, rule, pending.get)
+        assert rule.skip_reason(pending, copy) == ""
+
+
 def test_no_row_hides_another() -> None:
     assert all(OWNED.row(row.prefix) is row for row in OWNED.rows)
 
