@@ -138,7 +138,7 @@ class Row(NamedTuple):
     restore: Rule
     mirror: Rule
     scope: bytes = INTERNAL_PREFIX
-    """A restore includes them only if its own prefix starts with this."""
+    """A restore includes the keys under this prefix only if its own prefix starts with it."""
     companions: tuple[bytes, ...] = ()
     """The other prefixes that a restore of these keys reads from the backup."""
 
@@ -168,7 +168,7 @@ class KeyOwner:
         self.prefix = prefix
 
     def rows(self) -> Sequence[Row]:
-        """Returns a row for each of its prefixes."""
+        """Returns a row for each of its prefixes. The first that matches a key applies."""
         return ()
 
     def select(self, path: str) -> tuple[bytes, Callable[[bytes], bool]]:
