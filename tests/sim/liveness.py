@@ -291,7 +291,9 @@ class LivenessPhase:
 
     def _serve(self, served: list[int]) -> Script:
         """Alternates writes and reads on core members until `_SERVED` of each succeed."""
-        voters = [p for p in self.core if not self.cluster.members()[p.member_id].is_learner]
+        # A removed member stays in the core until it exits, after a quorum has persisted that.
+        ids = [id_ for id_, member in self.cluster.members().items() if not member.is_learner]
+        voters = [process for process in self.core if process.member_id in ids]
         for number in range(2 * _SERVED):
             while True:
                 process = self._rng.pick(voters)
