@@ -181,7 +181,7 @@ async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
     async with secured(tmp_path, tokens="jwt", jwt=options) as cluster:
         async with cluster.lagging():
             await cluster.change(AuthChange.USER_GRANT_ROLE, user="al", role="all")
-            token = await cluster.users.token("al")
+            token = await cluster.users.log_in("al")
         principal = await cluster.frontends.apis["b"].authenticator.wait(with_token(token))
         cluster.nodes["b"].users.permit_range(principal, b"k", b"")
 

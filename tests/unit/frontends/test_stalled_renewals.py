@@ -120,7 +120,8 @@ async def consul_renewals(client):
     external = {**node, "Check": {"Name": "e", "ServiceID": "external", "Status": "passing"}}
 
     async def add_and_remove(sender):
-        if (await sender.put("agent/check/deregister/extra")).status == 200:
+        # 404 follows a request that timed out but was applied.
+        if (await sender.put("agent/check/deregister/extra")).status in (200, 404):
             await sender.put(
                 "agent/check/register", {**ttl("extra"), "TTL": "1h", "ServiceID": "removes"}
             )
