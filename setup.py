@@ -61,8 +61,9 @@ COMPILED = {
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
 
 kvstore/store/node/node.py is excluded, because compiled code checks arguments against the compiled
-class in their annotation, and tests substitute their own objects for `Node`. raft/errors.py is
-excluded, because compiled exception classes lose their class attributes, such as `retryable`.
+class in their annotation, and tests substitute their own objects for `Node`. Two modules of `raft`
+are excluded: compiled exception classes lose their class attributes, such as `retryable`, and a
+compiled dataclass hides the parameters of `Config` from `inspect` and `help`.
 """
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")
@@ -86,7 +87,7 @@ def compiled_sources() -> list[str]:
         for directory, names in COMPILED.items()
         for name in names.split()
         for path in glob(f"{directory}/{name}.py")
-        if not path.endswith(("__init__.py", "raft/errors.py"))
+        if not path.endswith(("__init__.py", "raft/errors.py", "raft/config.py"))
     }
     return sorted(found)
 
