@@ -10,7 +10,8 @@ The model follows docs/reference/mesh-resources.md instead of Istio in these pla
 - Where a policy matches on paths, normalization is Istio's strictest, DECODE_AND_MERGE_SLASHES.
   The application must receive exactly the path that was authorized. A gateway does this after the
   basic normalization, and only for the hosts that such a rule covers or whose routes differ in the
-  claims that they need. It rejects dot segments that remain hidden if a route matches on paths.
+  claims that they need. It rejects dot segments that remain hidden if a route matches or rewrites
+  paths.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
 - `targetRefs` to a Service is enforced by the service's sidecars; Istio needs a waypoint.
@@ -358,7 +359,8 @@ class Mesh:
     def hides_dot_segments(self, request: Request) -> bool:
         """Whether an application could resolve the path to one outside its route."""
         routes = (each for each in self._routes(request) if "route" in each)
-        return any("uri" in match for it in routes for match in it.get("match", ())) and any(
+        parts = (part for it in routes for part in (*it.get("match", ()), it.get("rewrite", {})))
+        return any("uri" in each for each in parts) and any(
             each in (".", "..") for each in re.split("(?i)/|%2f|%5c", request.path)
         )
 
