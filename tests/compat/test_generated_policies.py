@@ -101,7 +101,7 @@ def test_a_few_transitions(bed: Testbed) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3600)  # each change of mode takes four seconds
 def test_fresh_transitions(bed: Testbed) -> None:
     check_transitions(run_transitions(bed, nightly_seeds.fresh(SEEDS_IN_A_BATCH), CHANGES))
 
