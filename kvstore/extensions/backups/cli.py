@@ -160,6 +160,8 @@ class BackupSource(BackupFile):
         names, paragraph, example = _ADDITIONS[command.name]
         for name in names:
             _OPTIONS[name](command)
+        if command.name == "save":
+            command.params[0].metavar = "FILE|DESTINATION"
         command.help = f"{inspect.cleandoc(command.help or '')}\n\n{paragraph}"
         command.examples += (f"kvstore snapshot {command.name} {example}",)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -107,3 +109,8 @@ def test_mistakes_are_explained() -> None:
         f"save file.db {KEYS}": "require a destination",
     }.items():
         assert message in snapshot(command, fails=True), command
+
+
+def test_usage_of_save_names_destinations() -> None:
+    command = [sys.executable, "-m", "kvstore.cli.main", "snapshot", "save", "--help"]
+    assert subprocess.check_output(command, text=True).split("\n")[0].endswith("FILE|DESTINATION")
