@@ -6,9 +6,8 @@ import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPConnection
 from pathlib import Path
-from socket import create_connection
 
 import aiohttp
 import pytest
@@ -93,13 +92,10 @@ def test_an_offer_avoids_no_policy(ports: dict[str, int], listener: str) -> None
 
 @pytest.mark.parametrize("offer", ["TLS/1.2", "h2c"])
 def test_an_offer_avoids_no_body_limit(ports: dict[str, int], offer: str) -> None:
-    headers = offering(offer) | {"transfer-encoding": "chunked"}
-    head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    with create_connection(("127.0.0.1", ports["gateway"]), timeout=20) as connection:
-        # One write, because the backend does not wait for a chunked body before it responds.
-        connection.sendall(f"POST / HTTP/1.1\r\n{head}\r\nb\r\nhello world\r\n0\r\n\r\n".encode())
-        response = HTTPResponse(connection)
-        response.begin()
+    with closing(HTTPConnection("127.0.0.1", ports["gateway"], timeout=20)) as connection:
+        headers = offering(offer) | {"transfer-encoding": "chunked"}
+        connection.request("POST", "/", b"b\r\nhello world\r\n0\r\n\r\n", headers)
+        response = connection.getresponse()
         assert (response.status, json.load(response)["error"]) == (413, "too_large")
 
 

@@ -58,7 +58,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         backend = self.server
         assert isinstance(backend, EchoBackend)
-        self.rfile.read(int(self.headers.get("content-length", 0)))
+        if not self._read_body():
+            self.close_connection = True
+            return
         backend.requests.append(self.path)
         if backend.hang_ups:
             backend.hang_ups -= 1
@@ -74,6 +76,18 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
+
+    def _read_body(self) -> bool:
+        """Returns False if a proxy aborts the request, as it does for an oversized body."""
+        if self.headers.get("transfer-encoding") != "chunked":
+            self.rfile.read(int(self.headers.get("content-length", 0)))
+            return True
+        try:
+            while size := int(self.rfile.readline(), 16):
+                self.rfile.read(size + 2)
+            return bool(self.rfile.readline())
+        except (OSError, ValueError):
+            return False
 
     def do_POST(self) -> None:
         self.do_GET()
