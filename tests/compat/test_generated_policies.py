@@ -100,6 +100,12 @@ def test_a_few_transitions(bed: Testbed) -> None:
         check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [3, 75], ids=["dot segments and a rewrite", "aliased domain"])
+def test_transitions_with_rare_policies(bed: Testbed, seed: int) -> None:
+    assert run_transitions(bed, [seed], CHANGES)
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(3600)  # each change of mode takes four seconds
 def test_fresh_transitions(bed: Testbed) -> None:

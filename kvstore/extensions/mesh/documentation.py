@@ -49,6 +49,8 @@ with the value `true`. Metadata entries are labels too, and override the others.
 
 **Service accounts** are named after the service: `cluster.local/ns/shop/sa/order` is `order` in
 `shop`. `cluster.local` always means the mesh's domain, even if `--mesh-domain` sets another one.
+So does a pattern in `trustDomains` that matches it, such as `*.local`. Both include the domain's
+aliases. Any other pattern with a wildcard, such as `old*`, is not extended to aliases.
 
 **Mesh-wide policies** are security policies without a `selector` in the namespace `istio-system`.
 

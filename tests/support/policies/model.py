@@ -12,6 +12,7 @@ The model follows docs/reference/mesh-resources.md instead of Istio in these pla
   basic normalization, and only for the hosts that such a rule covers or whose routes differ in the
   claims that they need. It rejects dot segments that remain hidden if a route matches or rewrites
   paths.
+- A pattern in `trustDomains` that matches `cluster.local` means the mesh's domain and its aliases.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
 - `targetRefs` to a Service is enforced by the service's sidecars; Istio needs a waypoint.
@@ -444,7 +445,13 @@ class Mesh:
                 own = f"{peer_namespace}/{account}"
                 return lambda it: own == (it if "/" in it else f"{namespace}/{it}")
             case "source.trustDomain":
-                return lambda it: _wildcard(it, domain) or {it, domain} <= set(self._domains)
+                return lambda it: (
+                    _wildcard(it, domain)
+                    or (
+                        domain in self._domains
+                        and (it in self._domains or _wildcard(it, TRUST_DOMAIN))
+                    )
+                )
             case "source.ip":
                 return contains(request.source_ip)
             case "remote.ip":

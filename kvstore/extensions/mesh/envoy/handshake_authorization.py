@@ -80,8 +80,7 @@ def _may_call(rules: Iterable[RbacRules], identity: Identity) -> Condition:
 
 
 # ---- rule evaluation -----------------------------------------------------------------------------
-# Conditions on attributes other than the identity are false if `is_resolved` is set, otherwise
-# true.
+# Conditions on attributes other than the identity are false if `is_sure` is set, otherwise true.
 
 
 def _policy(policy: Policy, identity: Identity, *, is_sure: bool) -> Condition:
