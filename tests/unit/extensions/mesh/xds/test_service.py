@@ -235,13 +235,17 @@ async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -
             }
             key = b"/kvstore/mesh/virtualservice/shop/payment"
             await put(member.node, key, json.dumps(resource).encode())
-            if seconds == 1:  # the first HTTP route closes the port's TCP fallback
-                assert len(await order.take("Listener")) == 1
-            response = await order.receive()
-            (content,) = response.resources
+            # The first HTTP route also closes the port's TCP fallback. The listener follows the
+            # routes if it is rebuilt in a later time slice.
+            kinds = [ResourceType.ROUTES, *[ResourceType.LISTENER] * (seconds == 1)]
+            responses = {each.type_url: each for each in [await order.receive() for _ in kinds]}
+            assert responses.keys() == set(kinds)
+            assert all(len(each.resources) == 1 for each in responses.values())
+            (content,) = responses[ResourceType.ROUTES].resources
             routes = RouteConfiguration.FromString(content.resource.value)
             assert routes.virtual_hosts[0].routes[0].route.timeout.seconds == seconds
-            await order.send("RouteConfiguration", response_nonce=response.nonce)
+            for kind, each in responses.items():
+                await order.send(kind.rpartition(".")[2], response_nonce=each.nonce)
         await register(member, "payment", 2)
         assert await order.take("ClusterLoadAssignment") == [CLUSTER]
         assert await cart.take("ClusterLoadAssignment") == [CLUSTER]
