@@ -223,6 +223,23 @@ def test_i27_durable_entries_are_never_truncated(world: StubWorld) -> None:
         invariant.started(p)
 
 
+def test_i27_only_a_written_entry_replaces_one_of_a_later_term(world: StubWorld) -> None:
+    logged = ProcessWithWal(world)
+    invariant, p = make(NoSilentTruncation, world), logged.p
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.begin(p)  # type: ignore[arg-type]
+    logged.write(HardState(4, 1, 1), 2, 3)
+    logged.wal.write(logged.wal.encode(HardState(5, 0, 1), [entry(2, 3)]), False)
+    recorder.end(p)  # type: ignore[arg-type]
+    p.restarted()
+    p.start.entries = [entry(2, 3)]
+    invariant.started(p)
+    for entries in ([entry(2, 2)], [entry(2, 4), entry(3, 3)]):
+        p.start.entries = entries
+        with expect_violation("I27"):
+            invariant.started(p)
+
+
 def test_i27_power_losses_are_survived(world: StubWorld) -> None:
     logged = ProcessWithWal(world)
     invariant, p = make(NoSilentTruncation, world), logged.p

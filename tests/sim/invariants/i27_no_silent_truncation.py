@@ -72,8 +72,10 @@ class NoSilentTruncation(Invariant):
             durable = before.term_at(entry.index)
             if durable is None or durable == entry.term:
                 continue
-            if durable < entry.term:
-                return  # A later write that was never synced replaced this entry.
+            # A later write that was never synced replaced this entry. The new entry has a lower
+            # term if the new leader overwrote an uncommitted one (figure 8 of the Raft paper).
+            if durable < entry.term or (entry.index, entry.term) in before.unsynced:
+                return
             raise self.violated(
                 f"{p.name} restarted with entry {entry.index} of term {entry.term}, but one of "
                 f"term {durable} was durable"

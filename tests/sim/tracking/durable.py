@@ -44,6 +44,8 @@ class DurableLog:
         self.base = base
         self.terms = terms
         """The terms of the entries after `base`."""
+        self.unsynced: set[tuple[int, int]] = set()
+        """The (index, term) of the entries written since the last sync, which may survive too."""
         self.failed = ""
         """The disk error reported to the process, or an empty string."""
 
@@ -68,6 +70,7 @@ class DurableLog:
         if hard_state is not None:
             self.hard_state = hard_state
         if entries:
+            self.unsynced.difference_update(entries)
             keep = entries[0][0] - self.base[0] - 1
             del self.terms[max(keep, 0) :]
             self.terms += [term for _, term in entries[max(-keep, 0) :]]
@@ -115,6 +118,7 @@ class _File:
         self._inner.path = path
 
     def write_at(self, offset: int, data: bytes) -> None:
+        self._recorder.writing(bytes(data))
         self._recorder.run_operation(lambda: self._inner.write_at(offset, data))
         self._unsynced.append(bytes(data))
 
@@ -149,6 +153,11 @@ class _Recorder:
             self._log.failed = self._log.failed or str(error)
             self._logs.failures += 1
             raise
+
+    def writing(self, data: bytes) -> None:
+        """Records that `data` may reach the disk from now on."""
+        if data.startswith(BATCH_MAGIC):
+            self._log.unsynced.update(decode_batch(data)[1])
 
     def synced(self, path: Path, data: bytes) -> None:
         """Records that `data` is now durable."""
