@@ -28,7 +28,7 @@ from kvstore.store.statemachine.znodes import (
 from tests.support import zookeeper_frames as zk
 from tests.support.time_limits import within_s
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
-from tests.unit.store.node.nodes import forget_log, running, until
+from tests.unit.store.node.nodes import forget_logs, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 
@@ -305,7 +305,7 @@ async def test_a_member_with_another_prefix_does_not_report_an_expiry(
 @pytest.mark.parametrize("compacted", [False, True])
 @on_leaping_loop
 async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> None:
-    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, other)):
         client = await FakeClient(follower).connect()
         await client.call(zk.create("/a"))
         seen = (await client.call(zk.get_data("/a", watch=True))).zxid
@@ -315,7 +315,7 @@ async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> No
         if compacted:
             request = rpc_pb2.CompactionRequest(revision=leader.tree.revision)
             await leader.tree.node.write_async(CommandKind.COMPACT, request.SerializeToString())
-        forget_log(leader.tree.node)
+        await forget_logs(leader.tree.node, other.tree.node)
         nodes.network.cuts.clear()
         if compacted:
             await until(lambda: client.closed)

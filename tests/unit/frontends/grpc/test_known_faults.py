@@ -19,7 +19,7 @@ from tests.unit.frontends.grpc.serving import UNLIMITED, served, transport
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, put
 from tests.unit.frontends.grpc.users import World, outcome
 from tests.unit.security.test_signed_tokens import write_keys
-from tests.unit.store.node.nodes import forget_log, get, running, until
+from tests.unit.store.node.nodes import forget_logs, get, running, until
 from tests.unit.store.node.on_loop import on_loop
 
 _DENIED = "7 permission denied"
@@ -63,7 +63,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
         token = await api.log_in("al")
         for _ in range(50):
             await api.put(token)
-        forget_log(leader)
+        await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = Frontend(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))
         await until(lambda: back.node.revision == leader.revision)
         assert nodes.network.snapshots == 1

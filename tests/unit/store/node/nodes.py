@@ -153,6 +153,14 @@ def forget_log(node: Node) -> None:
     raft.compact_log(raft.applied_index)
 
 
+async def forget_logs(leader: Node, *followers: Node) -> None:
+    """Compacts the logs of all these members, so that the outcome does not depend on who leads."""
+    applied = leader.runtime.core.applier.applied_index
+    for node in (leader, *followers):
+        await until(lambda node=node: node.runtime.core.raft.applied_index >= applied)
+        forget_log(node)
+
+
 async def get(node: Node, key: bytes, **fields: Any) -> Any:
     request = rpc_pb2.RangeRequest(key=key, **fields)
     answer = await awaited(lambda done: node.range(request, done))

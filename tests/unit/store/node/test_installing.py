@@ -13,7 +13,7 @@ from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from tests.support.power_loss import scramble_store, simulate_reboot
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
+from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running, until
 from tests.unit.store.node.on_loop import on_loop
 
 
@@ -33,9 +33,7 @@ async def leave_one_behind(nodes: Nodes) -> tuple[Node, str]:
     del nodes.by_name[behind.config.name]
     for number in range(20):
         await put(leader, b"k%d" % number)
-    for node in nodes.by_name.values():
-        await until(lambda node=node: node.revision == leader.revision)
-        forget_log(node)
+    await forget_logs(leader, *nodes.by_name.values())
     return leader, behind.config.name
 
 

@@ -28,6 +28,7 @@ from tests.support.time_limits import within_s
 from tests.unit.store.node.nodes import (
     Nodes,
     forget_log,
+    forget_logs,
     get,
     grant,
     keep_alive,
@@ -323,7 +324,7 @@ async def test_node_behind_the_compacted_log_receives_a_snapshot(tmp_path: Path)
         await behind.stop()
         for number in range(200):
             await put(leader, b"k%d" % number)
-        forget_log(leader)
+        await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until(lambda: back.revision == leader.revision)
         assert nodes.network.snapshots == 1
