@@ -24,6 +24,8 @@ from tests.unit.store.node.time_skipping_loop import LeapingHost, LeapingLoop
 FAST = {"heartbeat_ms": 20, "election_ms": 600}
 """Short timeouts for real-time loops. On a loop that skips time, waiting is free and heartbeats are
 not. The election timeout must exceed the time to persist a vote."""
+SEGMENT_BYTES = 2 * 1024**2
+"""Every start reads a whole WAL segment, which at the default size takes longer than most tests."""
 
 
 class Nodes:
@@ -45,6 +47,7 @@ class Nodes:
             advertise_peer_urls=urls,
             advertise_client_urls=(f"http://{name}:2379",),
             initial_cluster=cluster,
+            wal_segment_bytes=SEGMENT_BYTES,
         )
         pace = {} if isinstance(asyncio.get_running_loop(), LeapingLoop) else FAST
         return dataclasses.replace(config, **{**pace, **self.settings, **more})
