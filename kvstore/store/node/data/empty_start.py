@@ -222,12 +222,14 @@ class _PeerSurvey:
         contacted = self._contacted[member.id]
         while not self._outcome.done():
             contacted.clear()
+            has_responded = False
             for url in member.peer_urls:
                 try:
                     self._responses[member.id] = await self._network.fetch_cluster(
                         url, self._own_id
                     )
                     self._errors.pop(member.id, None)
+                    has_responded = True
                     break
                 except (OSError, EOFError, TimeoutError) as error:
                     _LOG.debug("no response from %s: %s", url, error)
@@ -237,11 +239,11 @@ class _PeerSurvey:
                         self._errors[member.id] = f"{url}: {error}"
             self._queried[member.id] = None
             self._evaluate()
-            try:
+            # Query a member at once when it comes up. If every contact had that effect, two
+            # waiting members would query each other without pause.
+            with suppress(TimeoutError):
                 async with asyncio.timeout(JOIN_RETRY_S):
-                    await contacted.wait()
-            except TimeoutError:
-                pass
+                    await (asyncio.Event() if has_responded else contacted).wait()
 
     async def _probe(self, member: Member) -> None:
         """Checks whether a slow member is running, with a query that needs no leader.

@@ -8,11 +8,13 @@ import shutil
 from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.store.node.data.empty_start import Admission, wait_to_join
 from kvstore.store.node.errors import NotAMemberError
+from kvstore.store.node.limits import JOIN_RETRY_S
 from kvstore.store.node.node import Node
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.statemachine import Member
@@ -166,6 +168,20 @@ async def test_new_cluster_waits_until_the_old_one_releases_its_addresses(
     await within(5, asyncio.gather(*starts))
     await put(await new.leader(), b"k")
     await new.stop_all()
+
+
+@on_leaping_loop
+async def test_waiting_members_query_each_other_at_the_retry_interval(tmp_path: Path) -> None:
+    nodes = Nodes(tmp_path)
+    cluster = nodes.urls(*"abcde")
+    with patch.object(nodes.network, "fetch_cluster", wraps=nodes.network.fetch_cluster) as fetch:
+        starts = [asyncio.ensure_future(nodes.start(name, cluster)) for name in "ab"]
+        await until(lambda: fetch.call_count)
+        await asyncio.sleep(10 * JOIN_RETRY_S)
+        assert 5 * 2 * 4 <= fetch.call_count <= 15 * 2 * 4
+    await within(JOIN_RETRY_S + 1, asyncio.gather(*starts, nodes.start("c", cluster)))
+    await put(await nodes.leader(), b"k")
+    await nodes.stop_all()
 
 
 # Lost disks
