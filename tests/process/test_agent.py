@@ -289,7 +289,8 @@ def test_check_that_never_passes_reports_the_reason(
     assert results(client, "lost")["http"] is Status.STARTING
     explanation = client.registry.explain("lost", "lost-1")
     assert explanation.verdict.endswith("it is STARTING (check: http: STARTING HTTP 404 Not Found)")
-    assert "lost-1 is STARTING: check http: HTTP 404 Not Found" in agent.log()
+    line = "lost-1 is STARTING: check http: HTTP 404 Not Found"
+    until(lambda: line in agent.log(), "the agent logs the member's response")
     (tmp_path / "notes.state").write_text("200")
     await_status(client, "lost", Status.UP)
     assert agent.stop() == 0
