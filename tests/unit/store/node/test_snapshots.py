@@ -192,7 +192,7 @@ async def test_snapshot_is_not_started_without_enough_free_space(
 ) -> None:
     """Regression test: repeated attempts used up the space that the WAL needs, which stops the
     member."""
-    async with running(tmp_path, "a") as nodes:
+    async with running(tmp_path, "a", wal_segment_bytes=64 << 20) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
         snapshots = node.runtime.snapshots
