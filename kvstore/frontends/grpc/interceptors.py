@@ -112,7 +112,7 @@ class Interceptors:
             if not learner and is_restricted_learner(node):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
-            if self._needs_identity():
+            if self._needs_identity() or rule is AccessRule.ETCD_ADMIN:
                 return self._authenticated(rule, handler, call)
             return handler(call)
 
@@ -177,10 +177,10 @@ class Interceptors:
         """Raises unless the caller is an administrator according to the cluster's current
         authentication state.
 
-        A partitioned member that has not learned that authentication is enabled allows all callers.
+        A member that knows no user catches up too, because it may be new or lag far behind. A
+        partitioned member that has not learned that authentication is enabled allows all callers.
         """
-        auth = self.authenticator.auth
-        if auth.enabled or (auth.revision > 1 and self._node.leader_id):
+        if self.authenticator.auth.enabled or self._node.leader_id:
             try:
                 await self._node.linearize()
             except EtcdError:
@@ -201,7 +201,7 @@ class Interceptors:
             requires_leader = self.admit("stream", call.metadata)
             messages = (
                 authorized_stream(self.authorize, node, rule, handler, call)
-                if self._needs_identity()
+                if self._needs_identity() or rule is AccessRule.ETCD_ADMIN
                 else handler(call)
             )
             if requires_leader or (self.authenticator.auth.enabled and node.is_learner):

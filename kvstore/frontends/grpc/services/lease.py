@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -62,7 +61,8 @@ class LeaseService:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
         request = validation.parse(rpc_pb2.LeaseTimeToLiveRequest, call.payload)
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID)
-        await self._permit(call)
+        # The leader's response may be newer than the first user that this member knows of.
+        await self._node.users.permit_leases(call.principal, (), writing=False)
         try:
             times = await self._node.lease_time_to_live(request.ID, request.keys)
             await self._node.users.permit_keys(call.principal, times.keys)
@@ -81,19 +81,12 @@ class LeaseService:
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
         lease_ids = self._node.lease_list()
-        await self._permit(call, lease_ids)
+        # If any users exist, authentication may have been enabled without this member knowing yet.
+        if self._interceptors.authenticator.auth.revision > 1:
+            await self._node.users.permit_leases(call.principal, lease_ids, writing=False)
         for lease_id in lease_ids:
             response.leases.add(ID=lease_id)
         return serialize(response, self._node.header(self._node.revision))
-
-    async def _permit(self, call: Call, leases: Sequence[int] = ()) -> None:
-        """Raises unless the caller may read all keys attached to these leases.
-
-        If any users exist, this consults the cluster, because authentication may have been enabled
-        without this member knowing yet.
-        """
-        if self._interceptors.authenticator.auth.revision > 1:
-            await self._node.users.permit_leases(call.principal, leases, writing=False)
 
     def keep_alive(self, writer: StreamWriter) -> _KeepAliveSession:
         """Opens a keep-alive stream, which returns one response per request, in order."""

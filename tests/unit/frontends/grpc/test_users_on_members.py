@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -286,6 +288,67 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         applier._paused = False
         late.runtime.loop.wake()
         assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        "Lease/LeaseTimeToLive",
+        "Maintenance/Snapshot",
+        "Maintenance/HashKV",
+        "Cluster/MemberAdd",
+        "Auth/UserList",
+        "KV/Range",
+    ],
+)
+@on_loop
+async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
+    tmp_path: Path, method: str
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        late = next(node for node in nodes.by_name.values() if node is not leader)
+        await late.linearize()
+        applier = late.runtime.core.applier
+        async with (
+            serving(late) as address,
+            grpc.aio.insecure_channel(address, options=UNLIMITED) as channel,
+        ):
+            await channel.channel_ready()
+            applier.pause()
+            lease = await grant(leader, 600)
+            put = rpc_pb2.PutRequest(key=b"leased", lease=lease).SerializeToString()
+            await leader.write_async(CommandKind.PUT, put)
+            frontend = Frontend(leader)
+            await add(leader, frontend, "root", "root")
+            await leader.users.change(AuthChange.ENABLE, b"", None)
+            token = await frontend.log_in("root")
+            request = {
+                "Lease/LeaseTimeToLive": rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True),
+                "Cluster/MemberAdd": rpc_pb2.MemberAddRequest(
+                    peerURLs=["http://d:2380"], isLearner=True
+                ),
+                "KV/Range": rpc_pb2.RangeRequest(key=b"leased"),
+            }.get(method, rpc_pb2.SnapshotRequest())
+            rpc = channel.unary_stream(f"/etcdserverpb.{method}")
+            anonymous = rpc(request.SerializeToString())
+            as_root = rpc(request.SerializeToString(), metadata=[("token", token)])
+            asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)
+            with pytest.raises(grpc.aio.AioRpcError, match=USER_EMPTY.message):
+                await anonymous.read()
+            if method != "Cluster/MemberAdd":  # rejected until the members have been up for a while
+                assert [message async for message in as_root]
+
+
+@asynccontextmanager
+async def serving(node: Node) -> AsyncIterator[str]:
+    front = transport(build_api(node, None, CONFIG).table)
+    (address,) = await front.listen("127.0.0.1:0")
+    await front.start()
+    try:
+        yield address
+    finally:
+        await front.stop(0)
 
 
 @on_loop
