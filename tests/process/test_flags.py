@@ -61,7 +61,9 @@ def test_request_limits(tmp_path: Path) -> None:
 
 def test_a_large_request_reaches_every_member(tmp_path: Path) -> None:
     value = b"v" * (12 * MiB)
-    with make_cluster(tmp_path, size=3, extra=["--max-request-bytes=16777216"]) as cluster:
+    # On a busy host, storing the value can take longer than the usual election timeout.
+    flags = ["--max-request-bytes=16777216", "--election-timeout=5000"]
+    with make_cluster(tmp_path, size=3, extra=flags) as cluster:
         with Rpc(cluster.servers[0].endpoint, timeout_s=20) as rpc:
             rpc.put("large", value)
         for member in cluster.servers:
