@@ -177,15 +177,22 @@ class Interceptors:
         """Raises unless the caller is an administrator according to the cluster's current
         authentication state.
 
-        A member that knows no user catches up too, because it may be new or lag far behind. A
-        partitioned member that has not learned that authentication is enabled allows all callers.
+        A partitioned member that has not learned that authentication is enabled allows all callers.
         """
-        if self.authenticator.auth.enabled or self._node.leader_id:
+        auth = self.authenticator.auth
+        if auth.enabled or (auth.revision > 1 and self._node.leader_id):
             try:
                 await self._node.linearize()
             except EtcdError:
                 if self.authenticator.auth.enabled:
                     raise
+        elif self._node.leader_id and not self._node.is_leader:
+            # It knows no user, but it may be new or lag far behind.
+            await self._node.users.catch_up()
+        self.require_local_admin(principal)
+
+    def require_local_admin(self, principal: Principal | None) -> None:
+        """Like `require_admin`, according to the state that this member has applied."""
         if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
             permissions.require_admin()
 

@@ -82,7 +82,7 @@ class MaintenanceService(GrpcService):
         )
 
     @rpc("Snapshot", learner=True)
-    async def snapshot(self, _request: pb.SnapshotRequest, _call: Call) -> AsyncIterator[bytes]:
+    async def snapshot(self, _request: pb.SnapshotRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams a snapshot in sector-aligned chunks, followed by its SHA-256 digest.
 
         The last message includes a warning if the snapshot may be stale.
@@ -104,7 +104,11 @@ class MaintenanceService(GrpcService):
                 messages.append(b"".join((head, prefix(3, len(blob)), blob, version_field)))
             return messages
 
+        is_first = True
         async for message in self._node.backup(chunk, pack, warnings.append):
+            if is_first:  # the backup has caught up, perhaps with the cluster's first user
+                self._interceptors.require_local_admin(call.principal)
+                is_first = False
             yield message
         warning = "; ".join(warnings)
         yield serialize(pb.SnapshotResponse(blob=digest.digest(), version=version, warning=warning))

@@ -291,23 +291,26 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
 
 
 @pytest.mark.parametrize(
-    "method",
+    ("method", "leads"),
     [
-        "Lease/LeaseTimeToLive",
-        "Maintenance/Snapshot",
-        "Maintenance/HashKV",
-        "Cluster/MemberAdd",
-        "Auth/UserList",
-        "KV/Range",
+        ("Lease/LeaseTimeToLive", False),
+        ("Lease/LeaseTimeToLive", True),
+        ("Maintenance/Snapshot", False),
+        ("Maintenance/Snapshot", True),
+        ("Maintenance/HashKV", False),
+        ("Cluster/MemberAdd", False),
+        ("Auth/UserList", False),
+        ("KV/Range", False),
     ],
 )
 @on_loop
 async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
-    tmp_path: Path, method: str
+    tmp_path: Path, method: str, leads: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
-        late = next(node for node in nodes.by_name.values() if node is not leader)
+        follower = next(node for node in nodes.by_name.values() if node is not leader)
+        late, other = (leader, follower) if leads else (follower, leader)
         await late.linearize()
         applier = late.runtime.core.applier
         async with (
@@ -316,12 +319,12 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
         ):
             await channel.channel_ready()
             applier.pause()
-            lease = await grant(leader, 600)
+            lease = await grant(other, 600)
             put = rpc_pb2.PutRequest(key=b"leased", lease=lease).SerializeToString()
-            await leader.write_async(CommandKind.PUT, put)
-            frontend = Frontend(leader)
-            await add(leader, frontend, "root", "root")
-            await leader.users.change(AuthChange.ENABLE, b"", None)
+            await other.write_async(CommandKind.PUT, put)
+            frontend = Frontend(other)
+            await add(other, frontend, "root", "root")
+            await other.users.change(AuthChange.ENABLE, b"", None)
             token = await frontend.log_in("root")
             request = {
                 "Lease/LeaseTimeToLive": rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True),
