@@ -118,6 +118,10 @@ class LocalNode:
         self._deadlines: dict[int, float] = {}
         self._ticker: asyncio.TimerHandle | None = None
 
+    @property
+    def is_leader(self) -> bool:
+        return self.leader_id == self.member_id
+
     def clock(self) -> float:
         return time.monotonic() + self.later_s
 
