@@ -10,7 +10,7 @@ EXTENSION = Extension(
     __name__,
     component="service:configure",
     always_on=True,
-    rpcs={"kvstore.diagnostics.v1.Diagnostics": {"admin": "Report"}},
+    rpcs={"kvstore.diagnostics.v1.Diagnostics": {"local_admin": "Report"}},
     commands={
         "doctor": CommandEntry(
             f"{__name__}.command", "doctor", "Examine a cluster and suggest remedies.", "Cluster"

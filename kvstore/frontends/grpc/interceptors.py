@@ -43,6 +43,11 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import Principal
 
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
+_ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN)
+"""The rules that apply even on a member that knows no user, which may be new or lag far behind.
+
+LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catch up.
+"""
 
 
 def is_restricted_learner(node: Node) -> bool:
@@ -107,12 +112,13 @@ class Interceptors:
         it."""
         node = self._node
         rule = RULES[path]
+        always = rule in _ALWAYS_AUTHORIZED
 
         def intercepted(call: Call) -> UnaryResult:
             if not learner and is_restricted_learner(node):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
-            if self._needs_identity() or rule is AccessRule.ETCD_ADMIN:
+            if self._needs_identity() or always:
                 return self._authenticated(rule, handler, call)
             return handler(call)
 
@@ -154,13 +160,16 @@ class Interceptors:
         if rule is AccessRule.OPEN:
             return
         call.principal = await self.authenticator.wait(call)
-        if rule in (AccessRule.ADMIN, AccessRule.ETCD_ADMIN):
+        if rule is AccessRule.ADMIN:
+            await self._node.linearize()
+            self._node.users.permit_admin(call.principal)
+        elif rule in (AccessRule.LOCAL_ADMIN, AccessRule.ETCD_ADMIN):
             await self.require_admin(call.principal)
         elif rule is AccessRule.ETCD_AUTHENTICATED or (
             rule is AccessRule.OPTIONAL_AUTH and call.principal is not None
         ):
             self.require_user(call.principal)
-        if rule in (AccessRule.ADMIN, AccessRule.AUTHENTICATED):
+        if rule in (AccessRule.ADMIN, AccessRule.LOCAL_ADMIN, AccessRule.AUTHENTICATED):
             await self._node.users.retry_denied(partial(self.require_valid_user, call.principal))
 
     async def require_valid_user(self, principal: Principal | None) -> None:
@@ -177,7 +186,9 @@ class Interceptors:
         """Raises unless the caller is an administrator according to the cluster's current
         authentication state.
 
-        A partitioned member that has not learned that authentication is enabled allows all callers.
+        A member that cannot catch up, and has not learned that authentication is enabled, allows
+        all callers. This check therefore suffices only for requests about the member itself. The
+        others have the rule ADMIN, or are authorized again before they are proposed or applied.
         """
         auth = self.authenticator.auth
         if auth.enabled or (auth.revision > 1 and self._node.leader_id):
@@ -189,12 +200,7 @@ class Interceptors:
         elif self._node.leader_id and not self._node.is_leader:
             # It knows no user, but it may be new or lag far behind.
             await self._node.users.catch_up()
-        self.require_local_admin(principal)
-
-    def require_local_admin(self, principal: Principal | None) -> None:
-        """Like `require_admin`, according to the state that this member has applied."""
-        if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
-            permissions.require_admin()
+        self._node.users.permit_admin(principal)
 
     def stream(
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
@@ -208,7 +214,7 @@ class Interceptors:
             requires_leader = self.admit("stream", call.metadata)
             messages = (
                 authorized_stream(self.authorize, node, rule, handler, call)
-                if self._needs_identity() or rule is AccessRule.ETCD_ADMIN
+                if self._needs_identity() or rule in _ALWAYS_AUTHORIZED
                 else handler(call)
             )
             if requires_leader or (self.authenticator.auth.enabled and node.is_learner):

@@ -25,12 +25,13 @@ from kvstore.store.node.member_checks import (
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.peer_rpc import PROMOTE, integer_of
-from kvstore.store.statemachine import MEMBER, ApplyResult, Member
+from kvstore.store.statemachine import MEMBER, ApplyResult, Member, Principal
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import ConfChange, ConfChangeKind, Role
 
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import MemberRuntime
+    from kvstore.store.node.users import Users
 
 
 _LOG = logging.getLogger(__name__)
@@ -48,6 +49,8 @@ _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).Ser
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that membership changes use."""
+
+    users: Users
 
     async def members(self, linearizable: bool) -> list[Member]: ...
 
@@ -87,8 +90,21 @@ class MemberChanges:
                 detach(error)
             await node.linearize()
 
+    async def _authorize(self, principal: Principal | None) -> None:
+        """Raises EtcdError unless the client is an administrator. Propose immediately afterwards.
+
+        A membership change carries no principal, so nothing checks it when it is applied.
+        """
+        if principal is MEMBER:
+            return
+        users = self._node.users
+        # A leader that has applied its whole log has the state that its next entry will follow.
+        if not (self._node.is_leader and users.applied_index == users.last_index):
+            await self._node.linearize()
+        users.permit_admin(principal)
+
     async def add(
-        self, peer_urls: tuple[str, ...], is_learner: bool
+        self, peer_urls: tuple[str, ...], is_learner: bool, principal: Principal | None = MEMBER
     ) -> tuple[Member, list[Member]]:
         """Adds a voter or learner."""
         node = self._node
@@ -102,24 +118,32 @@ class MemberChanges:
         member_id = member_id_of(peer_urls, "", str(self._core.proposals.new_id()))
         member = Member(member_id, "", peer_urls, (), is_learner)
         kind = ConfChangeKind.ADD_LEARNER if is_learner else ConfChangeKind.ADD_VOTER
-        await self._change(conf_change(kind, member, max_learners=max_learners), member_id)
+        await self._change(
+            conf_change(kind, member, max_learners=max_learners), member_id, principal
+        )
         _LOG.info("added member %x at %s", member_id, ", ".join(peer_urls))
         return node.machine.members.get(member_id, member), await node.members(False)
 
-    async def remove(self, member_id: int) -> list[Member]:
+    async def remove(self, member_id: int, principal: Principal | None = MEMBER) -> list[Member]:
         await self._validate(lambda validator: validator.remove(member_id))
-        await self._change(conf_change(ConfChangeKind.REMOVE, Member(member_id)), member_id)
+        await self._change(
+            conf_change(ConfChangeKind.REMOVE, Member(member_id)), member_id, principal
+        )
         _LOG.info("removed member %x", member_id)
         return await self._node.members(False)
 
-    async def update(self, member_id: int, peer_urls: tuple[str, ...]) -> list[Member]:
+    async def update(
+        self, member_id: int, peer_urls: tuple[str, ...], principal: Principal | None = MEMBER
+    ) -> list[Member]:
         """Changes a member's peer URLs."""
         await self._validate(lambda validator: validator.update(member_id, peer_urls))
         member = Member(member_id, peer_urls=peer_urls)
-        await self._change(conf_change(ConfChangeKind.UPDATE, member), member_id)
+        await self._change(conf_change(ConfChangeKind.UPDATE, member), member_id, principal)
         return await self._node.members(False)
 
-    async def move_leader(self, target: int, timeout_s: float) -> None:
+    async def move_leader(
+        self, target: int, timeout_s: float, principal: Principal | None = MEMBER
+    ) -> None:
         """Transfers leadership to another voter."""
         node = self._node
         if not node.is_leader:
@@ -129,18 +153,20 @@ class MemberChanges:
             raise errors.BAD_LEADER_TRANSFEREE
         if target == node.member_id:
             return
+        await self._authorize(principal)
         if not await self._transfer(target, timeout_s):
             raise errors.TIMEOUT_LEADER_TRANSFER
 
-    async def promote(self, member_id: int) -> list[Member]:
+    async def promote(self, member_id: int, principal: Principal | None = MEMBER) -> list[Member]:
         """Promotes a learner to a voter. Followers forward the request to the leader."""
         node = self._node
         if node.is_leader:
-            await self.promote_on_leader(member_id)
+            await self.promote_on_leader(member_id, principal)
             return await node.members(False)
         await self._validate(
             lambda validator: validator.promote(member_id, ready=lambda _learner: True)
         )
+        await self._authorize(principal)
         try:
             await node.peer_rpc.call_leader(PROMOTE, member_id)
         except EtcdError as error:
@@ -163,13 +189,13 @@ class MemberChanges:
         members = await node.members(False)
         return [m._replace(is_learner=False) if m.id == member_id else m for m in members]
 
-    async def promote_on_leader(self, member_id: int) -> None:
+    async def promote_on_leader(self, member_id: int, principal: Principal | None = MEMBER) -> None:
         """Performs a promotion on the leader."""
         if not self._node.is_leader:
             raise errors.NOT_LEADER
         await self._validate(lambda validator: validator.promote(member_id, ready=self._in_sync))
         change = conf_change(ConfChangeKind.ADD_VOTER, Member(member_id), promote=True)
-        await self._change(change, member_id)
+        await self._change(change, member_id, principal)
         _LOG.info("promoted member %x", member_id)
 
     def _in_sync(self, member_id: int) -> bool:
@@ -178,7 +204,9 @@ class MemberChanges:
         learner = progress.get(member_id)
         return learner is not None and learner_ready(learner[0], raft.last_index)
 
-    async def _change(self, build: Callable[[int], ConfChange], member_id: int) -> None:
+    async def _change(
+        self, build: Callable[[int], ConfChange], member_id: int, principal: Principal | None
+    ) -> None:
         """Proposes a change until it is applied, and waits until a majority has persisted it."""
         deadline = self._node.clock() + self._core.timing.request_s
 
@@ -186,6 +214,7 @@ class MemberChanges:
             self._propose(build, done)
 
         while True:
+            await self._authorize(principal)
             try:
                 await awaited(propose)
                 break

@@ -590,25 +590,33 @@ class Node:
         return sorted(self.machine.members.values())
 
     async def member_add(
-        self, peer_urls: list[str], is_learner: bool
+        self, peer_urls: list[str], is_learner: bool, principal: Principal | None = MEMBER
     ) -> tuple[Member, list[Member]]:
         """Adds a member that has not started yet. Returns it and the new member list."""
-        return await self._changes.add(tuple(peer_urls), is_learner)
+        return await self._changes.add(tuple(peer_urls), is_learner, principal)
 
-    async def member_remove(self, member_id: int) -> list[Member]:
+    async def member_remove(
+        self, member_id: int, principal: Principal | None = MEMBER
+    ) -> list[Member]:
         """Removes a member permanently. Its ID cannot be reused."""
-        return await self._changes.remove(member_id)
+        return await self._changes.remove(member_id, principal)
 
-    async def member_update(self, member_id: int, peer_urls: list[str]) -> list[Member]:
-        return await self._changes.update(member_id, tuple(peer_urls))
+    async def member_update(
+        self, member_id: int, peer_urls: list[str], principal: Principal | None = MEMBER
+    ) -> list[Member]:
+        return await self._changes.update(member_id, tuple(peer_urls), principal)
 
-    async def member_promote(self, member_id: int) -> list[Member]:
+    async def member_promote(
+        self, member_id: int, principal: Principal | None = MEMBER
+    ) -> list[Member]:
         """Promotes a learner that has caught up to a voter."""
-        return await self._changes.promote(member_id)
+        return await self._changes.promote(member_id, principal)
 
-    async def move_leader(self, target: int, timeout_s: float) -> None:
+    async def move_leader(
+        self, target: int, timeout_s: float, principal: Principal | None = MEMBER
+    ) -> None:
         """Transfers leadership to a voter. Leader only."""
-        await self._changes.move_leader(target, timeout_s)
+        await self._changes.move_leader(target, timeout_s, principal)
 
     # ---- maintenance -----------------------------------------------------------------------
 

@@ -188,6 +188,11 @@ class Users:
         if (permissions := self.permissions(principal)) is not None:
             permissions.write(key, range_end)
 
+    def permit_admin(self, principal: Principal | None) -> None:
+        """Raises EtcdError unless the local state makes the client an administrator."""
+        if (permissions := self.permissions(principal, for_keys=False)) is not None:
+            permissions.require_admin()
+
     def permit_watch(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to watch a range.
 

@@ -38,19 +38,19 @@ class ClusterService(GrpcService):
         """Adds a member that has not started yet, as a voter or as a learner."""
         urls = validation.check_peer_urls(request.peerURLs)
         await self._interceptors.require_admin(call.principal)
-        member, members = await self._node.member_add(urls, request.isLearner)
+        member, members = await self._node.member_add(urls, request.isLearner, call.principal)
         return pb.MemberAddResponse(member=_message(member), members=_messages(members))
 
     @rpc("MemberRemove")
-    async def remove(self, request: pb.MemberRemoveRequest, _: Call) -> pb.MemberRemoveResponse:
+    async def remove(self, request: pb.MemberRemoveRequest, call: Call) -> pb.MemberRemoveResponse:
         """Removes a member. Its ID is never reused."""
-        members = await self._node.member_remove(request.ID)
+        members = await self._node.member_remove(request.ID, call.principal)
         return pb.MemberRemoveResponse(members=_messages(members))
 
     @rpc("MemberUpdate")
-    async def update(self, request: pb.MemberUpdateRequest, _: Call) -> pb.MemberUpdateResponse:
+    async def update(self, request: pb.MemberUpdateRequest, call: Call) -> pb.MemberUpdateResponse:
         """Replaces a member's peer URLs. As in etcd, they are not validated."""
-        members = await self._node.member_update(request.ID, list(request.peerURLs))
+        members = await self._node.member_update(request.ID, list(request.peerURLs), call.principal)
         return pb.MemberUpdateResponse(members=_messages(members))
 
     @rpc("MemberList")
@@ -61,7 +61,9 @@ class ClusterService(GrpcService):
         return pb.MemberListResponse(members=_messages(members))
 
     @rpc("MemberPromote")
-    async def promote(self, request: pb.MemberPromoteRequest, _: Call) -> pb.MemberPromoteResponse:
+    async def promote(
+        self, request: pb.MemberPromoteRequest, call: Call
+    ) -> pb.MemberPromoteResponse:
         """Promotes a learner that has caught up to a voting member."""
-        members = await self._node.member_promote(request.ID)
+        members = await self._node.member_promote(request.ID, call.principal)
         return pb.MemberPromoteResponse(members=_messages(members))

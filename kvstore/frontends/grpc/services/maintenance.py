@@ -107,7 +107,7 @@ class MaintenanceService(GrpcService):
         is_first = True
         async for message in self._node.backup(chunk, pack, warnings.append):
             if is_first:  # the backup has caught up, perhaps with the cluster's first user
-                self._interceptors.require_local_admin(call.principal)
+                self._node.users.permit_admin(call.principal)
                 is_first = False
             yield message
         warning = "; ".join(warnings)
@@ -120,7 +120,7 @@ class MaintenanceService(GrpcService):
         timeout_s = _MOVE_LEADER_BASE_S + 2 * self._node.config.election_ms / 1000
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline)
-        await self._node.move_leader(request.targetID, timeout_s)
+        await self._node.move_leader(request.targetID, timeout_s, call.principal)
         return b""
 
     @rpc("Downgrade")

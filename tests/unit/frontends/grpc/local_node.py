@@ -319,22 +319,24 @@ class LocalNode:
     # Members and maintenance
 
     async def member_add(
-        self, peer_urls: list[str], is_learner: bool
+        self, peer_urls: list[str], is_learner: bool, _principal: object
     ) -> tuple[Member, list[Member]]:
         member = Member(77, "", tuple(peer_urls), (), is_learner)
         return member, [member, *self.machine.members.values()]
 
-    async def member_remove(self, member_id: int) -> list[Member]:
+    async def member_remove(self, member_id: int, _principal: object) -> list[Member]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return []
 
-    async def member_update(self, member_id: int, peer_urls: list[str]) -> list[Member]:
+    async def member_update(
+        self, member_id: int, peer_urls: list[str], _principal: object
+    ) -> list[Member]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return [self.machine.members[member_id]._replace(peer_urls=tuple(peer_urls))]
 
-    async def member_promote(self, member_id: int) -> list[Member]:
+    async def member_promote(self, member_id: int, _principal: object) -> list[Member]:
         raise errors.MEMBER_NOT_LEARNER
 
     async def members(self, linearizable: bool) -> list[Member]:
@@ -366,7 +368,7 @@ class LocalNode:
             for message in pack(piece, len(content) - start - len(piece)):
                 yield message
 
-    async def move_leader(self, target: int, timeout_s: float) -> None:
+    async def move_leader(self, target: int, timeout_s: float, _principal: object) -> None:
         if target not in self.machine.members:
             raise errors.BAD_LEADER_TRANSFEREE
         self.moved_to = target

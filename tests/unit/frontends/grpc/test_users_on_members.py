@@ -20,9 +20,10 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.services.auth import PasswordLogin
-from kvstore.pb import rpc_pb2, tokens_pb2
+from kvstore.pb import diagnostics_pb2, rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.data.restore import restore
@@ -299,6 +300,8 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         ("Maintenance/Snapshot", True),
         ("Maintenance/HashKV", False),
         ("Cluster/MemberAdd", False),
+        ("Cluster/MemberUpdate", True),
+        ("Maintenance/MoveLeader", True),
         ("Auth/UserList", False),
         ("KV/Range", False),
     ],
@@ -331,6 +334,10 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
                 "Cluster/MemberAdd": rpc_pb2.MemberAddRequest(
                     peerURLs=["http://d:2380"], isLearner=True
                 ),
+                "Cluster/MemberUpdate": rpc_pb2.MemberUpdateRequest(
+                    ID=other.member_id, peerURLs=other.machine.members[other.member_id].peer_urls
+                ),
+                "Maintenance/MoveLeader": rpc_pb2.MoveLeaderRequest(targetID=other.member_id),
                 "KV/Range": rpc_pb2.RangeRequest(key=b"leased"),
             }.get(method, rpc_pb2.SnapshotRequest())
             rpc = channel.unary_stream(f"/etcdserverpb.{method}")
@@ -341,6 +348,60 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
                 await anonymous.read()
             if method != "Cluster/MemberAdd":  # rejected until the members have been up for a while
                 assert [message async for message in as_root]
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/etcdserverpb.Cluster/MemberUpdate",
+        "/etcdserverpb.Cluster/MemberRemove",
+        *(path for path, rule in RULES.items() if rule is AccessRule.ADMIN),
+    ],
+)
+@on_loop
+async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path, path: str) -> None:
+    async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
+        leader = await nodes.leader()
+        late, other = (node for node in nodes.by_name.values() if node is not leader)
+        await late.linearize()
+        late.runtime.core.rounds._timeout_s = 0.2
+        async with serving(late) as address, grpc.aio.insecure_channel(address) as channel:
+            await channel.channel_ready()
+            late.runtime.core.applier.pause()
+            await add(leader, Frontend(leader), "root", "root")
+            await leader.users.change(AuthChange.ENABLE, b"", None)
+            before = dict(leader.machine.members), leader.revision
+            request = rpc_pb2.MemberUpdateRequest(ID=other.member_id, peerURLs=["http://d:2380"])
+            payload = request.SerializeToString() if "Cluster" in path else b""
+            with pytest.raises(grpc.aio.AioRpcError, match="request timed out"):
+                await channel.unary_unary(path)(payload, timeout=3)
+            await leader.linearize()
+            assert (leader.machine.members, leader.revision) == before
+
+
+@pytest.mark.parametrize("catches_up", [False, True])
+@on_loop
+async def test_stalled_member_reports_diagnostics_until_it_learns_of_authentication(
+    tmp_path: Path, catches_up: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        late = next(node for node in nodes.by_name.values() if node is not leader)
+        await late.linearize()
+        applier = late.runtime.core.applier
+        async with serving(late) as address, grpc.aio.insecure_channel(address) as channel:
+            await channel.channel_ready()
+            applier.pause()
+            await add(leader, Frontend(leader), "root", "root")
+            await leader.users.change(AuthChange.ENABLE, b"", None)
+            request = diagnostics_pb2.ReportRequest(sample_ms=400).SerializeToString()
+            report = channel.unary_unary("/kvstore.diagnostics.v1.Diagnostics/Report")(request)
+            if catches_up:
+                asyncio.get_running_loop().call_later(0.1, applier.replace, applier.machine)
+                with pytest.raises(grpc.aio.AioRpcError, match=USER_EMPTY.message):
+                    await report
+            else:
+                assert not diagnostics_pb2.ReportResponse.FromString(await report).auth_enabled
 
 
 @asynccontextmanager
