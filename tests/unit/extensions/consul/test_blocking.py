@@ -127,6 +127,7 @@ async def test_wait_time_and_jitter(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         loop = asyncio.get_running_loop()
+        loop.ignore_real_time()
 
         async def timed_query(query: str) -> tuple[float, int]:
             started = loop.time()

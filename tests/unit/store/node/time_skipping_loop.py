@@ -39,10 +39,16 @@ class LeapingLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.leaps = _Leaps()
+        self._real_time: Callable[[], float] = super().time
         super().__init__(self.leaps)
 
     def time(self) -> float:
-        return super().time() + self.leaps.leapt_s
+        return self._real_time() + self.leaps.leapt_s
+
+    def ignore_real_time(self) -> None:
+        """From now on only leaps advance the clock, so that a slow host changes no duration."""
+        now = self._real_time()
+        self._real_time = lambda: now
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
         self.leaps.working += 1
