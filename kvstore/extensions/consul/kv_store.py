@@ -159,6 +159,7 @@ class KeyStore:
         """Reads one key. The result is empty if it does not exist."""
         self.permit(key)
         revision, responses = await read_ranges(self._node, _parts(self._prefix, key), stale=stale)
+        self.permit(key)  # the read may have caught up with a change to users
         entry = _found(key, responses).entry
         return ReadResult(revision, () if entry is None else (entry,))
 
@@ -240,6 +241,7 @@ class KeyStore:
 
         `extra` holds further operations to commit in the same transaction.
         """
+        auth = self._node.users.state
         denied = self._denied(operations)
         self._note(operations, extra, denied=bool(denied))
         if denied and extra is None:
@@ -253,6 +255,9 @@ class KeyStore:
                 revision, pending = await self._read_state(
                     operations, charge, stale=not linearizable
                 )
+            # The read may have caught up with a change to users.
+            if self._node.users.state is not auth and self._denied(operations):
+                raise PERMISSION_DENIED
             outcome = pending.run(operations)
             if denied:
                 outcome = KvOutcome([], denied)
