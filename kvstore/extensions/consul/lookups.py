@@ -185,10 +185,12 @@ class ServiceReader:
     # ---- responses -----------------------------------------------------------------------
 
     async def ready(self, req: ConsulRequest) -> None:
-        """Waits until the view satisfies the request's consistency mode."""
+        """Waits until the view satisfies the request's consistency mode, and updates the request's
+        permissions to match."""
         if req.has("consistent"):
             await self._catalog.catch_up()
         await self.view.settle()
+        req.permissions = self._context.authenticator.permissions()
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
         """Returns the topic's index. If the client's is current, first blocks until a change or the

@@ -62,7 +62,7 @@ class ConsulRequest:
         """The decoded rest of the path after the route. May contain slashes."""
         self.token = _token(request)
         self.permissions: UserPermissions | None = None
-        """The client's permissions; None means unrestricted. Refreshed after blocking."""
+        """The client's permissions; None means unrestricted. Refreshed after waiting."""
         self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
         self.wait_s = _with_jitter(self._wait())

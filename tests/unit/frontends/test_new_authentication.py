@@ -67,3 +67,9 @@ async def check_only_root_reads(
 @on_leaping_loop
 async def test_consul_keys(tmp_path: Path, method: str, path: str, body: Any) -> None:
     await check_only_root_reads(tmp_path, method, path, body, "c2VjcmV0")
+
+
+@pytest.mark.parametrize("path", ["health/service/web?consistent", "query/q/execute"])
+@on_leaping_loop
+async def test_consul_catalog(tmp_path: Path, path: str) -> None:
+    await check_only_root_reads(tmp_path, "GET", f"/v1/{path}", None, "10.9.9.9")
