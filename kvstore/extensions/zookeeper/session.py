@@ -278,13 +278,13 @@ class Session(Pipeline):
             if not ttl_s:
                 self.close(f"cannot renew the session: {error or 'it has expired'}")
             elif not self.closed:
-                self._node.write(CommandKind.ZNODES, self._takeover, done, MEMBER)
+                self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
 
         self._busy = True
         if self._resumes:
             self._node.lease_keep_alive(self.id, renewed, permitted=True)
         else:
-            self._node.write(CommandKind.ZNODES, self._takeover, done, MEMBER)
+            self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
 
     # ---- steps -----------------------------------------------------------------------------
 

@@ -12,8 +12,11 @@ import pytest
 
 from kvstore.extensions.consul import app as consul_app
 from kvstore.security.settings import LoginConfig
+from kvstore.store.node.users import AuthChange, AuthMethod, Principal
 from tests.support.frontends import http_frontends
-from tests.unit.frontends.test_new_credentials import Cluster
+from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
+from tests.unit.frontends.grpc.test_users_on_members import change
+from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 
@@ -73,3 +76,21 @@ async def test_consul_keys(tmp_path: Path, method: str, path: str, body: Any) ->
 @on_leaping_loop
 async def test_consul_catalog(tmp_path: Path, path: str) -> None:
     await check_only_root_reads(tmp_path, "GET", f"/v1/{path}", None, "10.9.9.9")
+
+
+@on_leaping_loop
+async def test_zookeeper_sessions(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
+        leader, follower = await nodes.leader(), servers[1]._node
+        await change(leader, AuthChange.USER_ADD, name="root")
+        await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
+        await follower.linearize()
+        applier = follower.runtime.core.applier
+        applier.pause()
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
+        anonymous, root = FakeClient(servers[1]), FakeClient(servers[1])
+        root.principal = Principal(AuthMethod.CERTIFICATE, "root")  # type: ignore[assignment]
+        await asyncio.gather(anonymous.connect(), root.connect())
+        assert (anonymous.closed, root.closed) == (True, False)
+        assert root.connected.session in follower.machine.leases

@@ -286,10 +286,10 @@ async def test_zookeeper(tmp_path: Path) -> None:
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await leader.users.change(AuthChange.ENABLE, b"", None)
-        # A member that knows of no user yet opens sessions anonymously, which the log rejects.
         await follower.linearize()
-        client = await FakeClient(servers[1]).connect()
+        client = FakeClient(servers[1])
         client.principal, client.may_write = MEMBER, False  # type: ignore[assignment]
+        await client.connect()
         assert (await client.call(zk.create("/node"))).error == NO_AUTH
 
         follower.users.subscribe(lambda _auth, _logins: setattr(client, "may_write", True))
