@@ -43,7 +43,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import Principal
 
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
-_ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN)
+_ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN, AccessRule.AUTHENTICATED)
 """The rules that apply even on a member that knows no user, which may be new or lag far behind.
 
 LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catch up.

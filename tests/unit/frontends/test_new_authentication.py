@@ -10,10 +10,15 @@ from typing import Any
 
 import pytest
 
+from kvstore.errors import USER_EMPTY
 from kvstore.extensions.consul import app as consul_app
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
+from tests.support.apis import build_api
 from tests.support.frontends import http_frontends
+from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
@@ -94,3 +99,19 @@ async def test_zookeeper_sessions(tmp_path: Path) -> None:
         await asyncio.gather(anonymous.connect(), root.connect())
         assert (anonymous.closed, root.closed) == (True, False)
         assert root.connected.session in follower.machine.leases
+
+
+@on_leaping_loop
+async def test_mesh_authorities(tmp_path: Path) -> None:
+    cipher = SecretCipher(str(write_keys(tmp_path / "secrets.keys", 0)))
+    await cipher.open()
+    async with unsecured(tmp_path) as cluster:
+        calls = InProcessCalls(build_api(cluster.nodes["b"], vault=cipher).table)
+        async with cluster.lagging():
+            await cluster.users.enable()
+        path = "/kvstore.identity.v1.Identity/Authorities"
+        results = await asyncio.gather(
+            *(calls.call_raw(path, b"", CallerInfo({}, "", None, user)) for user in (None, "root")),
+            return_exceptions=True,
+        )
+        assert results == [USER_EMPTY, b""]

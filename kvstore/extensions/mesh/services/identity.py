@@ -105,10 +105,11 @@ class IdentityService(GrpcService):
 
     @rpc("Authorities")
     async def authorities(
-        self, _request: pb.AuthoritiesRequest, _call: Call
+        self, _request: pb.AuthoritiesRequest, call: Call
     ) -> pb.AuthoritiesResponse | bytes:
         """Returns the CAs that services trust."""
         authorities = await self._store.read()
+        await self._interceptors.require_valid_user(call.principal)  # the read has caught up
         return b"" if authorities is None else _authorities_response(authorities, self._now_s())
 
     @rpc("Rotate")
