@@ -115,3 +115,15 @@ async def test_mesh_authorities(tmp_path: Path) -> None:
             return_exceptions=True,
         )
         assert results == [USER_EMPTY, b""]
+
+
+@on_leaping_loop
+async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeout(
+    tmp_path: Path,
+) -> None:
+    async with unsecured(tmp_path) as cluster:
+        await cluster.nodes["b"].linearize()
+        cluster.nodes["b"].runtime.core.applier.pause()
+        await cluster.frontends.put("/v1/kv/k", data="value")
+        path = "/etcdserverpb.Maintenance/HashKV"
+        assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
