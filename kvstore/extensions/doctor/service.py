@@ -80,7 +80,7 @@ class DiagnosticsService(GrpcService):
         if request.scan_ms:
             await self._scan_prefixes(request.scan_ms / 1000, response)
         # The member may have caught up meanwhile, perhaps with the cluster's first user.
-        self._node.users.permit_admin(call.principal)
+        self._node.users.permit_admin(self._interceptors.principal_of(call))
         return response
 
     async def _sample_clients(self, seconds: float, response: pb.ReportResponse) -> None:

@@ -135,6 +135,13 @@ class Interceptors:
         auth = self.authenticator.auth
         return self._has_token or auth.enabled or auth.revision > 1
 
+    def principal_of(self, call: Call) -> Principal | None:
+        """Returns the caller's principal, for a handler that may catch up with the cluster's first
+        user. Until then, the interceptors ignore client certificates."""
+        if call.principal is not None or carries_token(call.metadata):
+            return call.principal
+        return self.authenticator.find(call)
+
     def _authenticated(self, rule: AccessRule, handler: UnaryHandler, call: Call) -> UnaryResult:
         """Authenticates the call, then runs the handler if `rule` allows the caller."""
         if rule is AccessRule.OPEN:

@@ -13,6 +13,7 @@ import pytest
 from kvstore.errors import USER_EMPTY
 from kvstore.extensions.consul import app as consul_app
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
@@ -127,3 +128,35 @@ async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeou
         await cluster.frontends.put("/v1/kv/k", data="value")
         path = "/etcdserverpb.Maintenance/HashKV"
         assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        ("/etcdserverpb.Lease/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=1)),
+        (
+            "/etcdserverpb.Cluster/MemberAdd",
+            rpc_pb2.MemberAddRequest(peerURLs=["http://d:2380"], isLearner=True),
+        ),
+        (
+            "/kvstore.diagnostics.v1.Diagnostics/Report",
+            diagnostics_pb2.ReportRequest(sample_ms=1000),
+        ),
+    ],
+    ids=["lease", "member", "doctor"],
+)
+@on_leaping_loop
+async def test_certificate_of_the_first_user(tmp_path: Path, path: str, message: Any) -> None:
+    async with unsecured(tmp_path) as cluster:
+        await asyncio.sleep(6)  # members must have been up for a while before one is added
+        async with cluster.lagging():
+            await cluster.users.enable()
+        anonymous, root = await asyncio.gather(
+            *(
+                cluster.calls.call(path, message, CallerInfo({}, "", None, user))
+                for user in (None, "root")
+            ),
+            return_exceptions=True,
+        )
+        assert anonymous == USER_EMPTY
+        assert not isinstance(root, Exception)

@@ -37,6 +37,7 @@ class ClusterService(GrpcService):
     async def add(self, request: pb.MemberAddRequest, call: Call) -> pb.MemberAddResponse:
         """Adds a member that has not started yet, as a voter or as a learner."""
         urls = validation.check_peer_urls(request.peerURLs)
+        call.principal = self._interceptors.principal_of(call)
         await self._interceptors.require_admin(call.principal)
         member, members = await self._node.member_add(urls, request.isLearner, call.principal)
         return pb.MemberAddResponse(member=_message(member), members=_messages(members))

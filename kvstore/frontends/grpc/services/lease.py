@@ -61,6 +61,7 @@ class LeaseService:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
         request = validation.parse(rpc_pb2.LeaseTimeToLiveRequest, call.payload)
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID)
+        call.principal = self._interceptors.principal_of(call)
         # The leader's response may be newer than the first user that this member knows of.
         await self._node.users.permit_leases(call.principal, (), writing=False)
         try:
