@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from typing import Final
@@ -43,11 +44,13 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import Principal
 
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
-_ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN)
+_ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN, AccessRule.AUTHENTICATED)
 """The rules that apply even on a member that knows no user, which may be new or lag far behind.
 
 LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catch up.
 """
+_CATCH_UP_S: Final = 2.0
+"""How long a member that knows no user tries to catch up. Well below etcdctl's default timeout."""
 
 
 def is_restricted_learner(node: Node) -> bool:
@@ -132,6 +135,13 @@ class Interceptors:
         auth = self.authenticator.auth
         return self._has_token or auth.enabled or auth.revision > 1
 
+    def principal_of(self, call: Call) -> Principal | None:
+        """Returns the caller's principal, for a handler that may catch up with the cluster's first
+        user. Until then, the interceptors ignore client certificates."""
+        if call.principal is not None or carries_token(call.metadata):
+            return call.principal
+        return self.authenticator.find(call)
+
     def _authenticated(self, rule: AccessRule, handler: UnaryHandler, call: Call) -> UnaryResult:
         """Authenticates the call, then runs the handler if `rule` allows the caller."""
         if rule is AccessRule.OPEN:
@@ -199,7 +209,7 @@ class Interceptors:
                     raise
         elif self._node.leader_id and not self._node.is_leader:
             # It knows no user, but it may be new or lag far behind.
-            await self._node.users.catch_up()
+            await asyncio.wait((self._node.users.next_round(),), timeout=_CATCH_UP_S)
         self._node.users.permit_admin(principal)
 
     def stream(

@@ -1,0 +1,162 @@
+"""Requests to a member that has not yet learned that authentication is enabled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.errors import USER_EMPTY
+from kvstore.extensions.consul import app as consul_app
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb import diagnostics_pb2, rpc_pb2
+from kvstore.security.secret_encryption import SecretCipher
+from kvstore.security.settings import LoginConfig
+from kvstore.store.node.users import AuthChange, AuthMethod, Principal
+from tests.support.apis import build_api
+from tests.support.frontends import http_frontends
+from tests.unit.extensions.mesh.services.test_identity import write_keys
+from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
+from tests.unit.frontends.grpc.test_users_on_members import change
+from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+
+@asynccontextmanager
+async def unsecured(directory: Path) -> AsyncIterator[Cluster]:
+    """Yields a cluster without users."""
+    async with http_frontends(
+        directory, consul_app.make_app, "a", "b", "c", logins=LoginConfig(bcrypt_cost=4)
+    ) as frontends:
+        cluster = Cluster(frontends)
+        await frontends.world.nodes.have_lead(cluster.nodes["a"])
+        yield cluster
+
+
+async def check_only_root_reads(
+    directory: Path, method: str, path: str, body: Any, secret: str
+) -> None:
+    """Sends a Consul request anonymously and as root, to a member that must catch up for it."""
+    async with unsecured(directory) as cluster:
+        frontends = cluster.frontends
+        async with cluster.lagging():
+            await frontends.put("/v1/kv/k", data="secret")
+            node = {"Node": "n", "Address": "10.9.9.9", "Service": {"Service": "web"}}
+            await frontends.put("/v1/catalog/register", json=node)
+            query = {"Name": "q", "Service": {"Service": "web"}}
+            await frontends.request("POST", "/v1/query", json=query)
+            await cluster.users.enable()
+            token = await cluster.users.long_lived_token("root")
+        anonymous, root = await asyncio.gather(
+            *(
+                frontends.request(
+                    method,
+                    path,
+                    member="b",
+                    json=body,
+                    headers={"Accept-Encoding": "identity", **headers},
+                )
+                for headers in ({}, {"X-Consul-Token": token})
+            )
+        )
+        assert secret in root.text
+        assert secret not in anonymous.text
+        assert anonymous.status in (200, 403, 409)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [("GET", "/v1/kv/k", None), ("PUT", "/v1/txn", [{"KV": {"Verb": "get", "Key": "k"}}])],
+    ids=["kv", "txn"],
+)
+@on_leaping_loop
+async def test_consul_keys(tmp_path: Path, method: str, path: str, body: Any) -> None:
+    await check_only_root_reads(tmp_path, method, path, body, "c2VjcmV0")
+
+
+@pytest.mark.parametrize("path", ["health/service/web?consistent", "query/q/execute"])
+@on_leaping_loop
+async def test_consul_catalog(tmp_path: Path, path: str) -> None:
+    await check_only_root_reads(tmp_path, "GET", f"/v1/{path}", None, "10.9.9.9")
+
+
+@on_leaping_loop
+async def test_zookeeper_sessions(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
+        leader, follower = await nodes.leader(), servers[1]._node
+        await change(leader, AuthChange.USER_ADD, name="root")
+        await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
+        await follower.linearize()
+        applier = follower.runtime.core.applier
+        applier.pause()
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
+        anonymous, root = FakeClient(servers[1]), FakeClient(servers[1])
+        root.principal = Principal(AuthMethod.CERTIFICATE, "root")  # type: ignore[assignment]
+        await asyncio.gather(anonymous.connect(), root.connect())
+        assert (anonymous.closed, root.closed) == (True, False)
+        assert root.connected.session in follower.machine.leases
+
+
+@on_leaping_loop
+async def test_mesh_authorities(tmp_path: Path) -> None:
+    cipher = SecretCipher(str(write_keys(tmp_path / "secrets.keys", 0)))
+    await cipher.open()
+    async with unsecured(tmp_path) as cluster:
+        calls = InProcessCalls(build_api(cluster.nodes["b"], vault=cipher).table)
+        async with cluster.lagging():
+            await cluster.users.enable()
+        path = "/kvstore.identity.v1.Identity/Authorities"
+        results = await asyncio.gather(
+            *(calls.call_raw(path, b"", CallerInfo({}, "", None, user)) for user in (None, "root")),
+            return_exceptions=True,
+        )
+        assert results == [USER_EMPTY, b""]
+
+
+@on_leaping_loop
+async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeout(
+    tmp_path: Path,
+) -> None:
+    async with unsecured(tmp_path) as cluster:
+        await cluster.nodes["b"].linearize()
+        cluster.nodes["b"].runtime.core.applier.pause()
+        await cluster.frontends.put("/v1/kv/k", data="value")
+        path = "/etcdserverpb.Maintenance/HashKV"
+        assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        ("/etcdserverpb.Lease/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=1)),
+        (
+            "/etcdserverpb.Cluster/MemberAdd",
+            rpc_pb2.MemberAddRequest(peerURLs=["http://d:2380"], isLearner=True),
+        ),
+        (
+            "/kvstore.diagnostics.v1.Diagnostics/Report",
+            diagnostics_pb2.ReportRequest(sample_ms=1000),
+        ),
+    ],
+    ids=["lease", "member", "doctor"],
+)
+@on_leaping_loop
+async def test_certificate_of_the_first_user(tmp_path: Path, path: str, message: Any) -> None:
+    async with unsecured(tmp_path) as cluster:
+        await asyncio.sleep(6)  # members must have been up for a while before one is added
+        async with cluster.lagging():
+            await cluster.users.enable()
+        anonymous, root = await asyncio.gather(
+            *(
+                cluster.calls.call(path, message, CallerInfo({}, "", None, user))
+                for user in (None, "root")
+            ),
+            return_exceptions=True,
+        )
+        assert anonymous == USER_EMPTY
+        assert not isinstance(root, Exception)
