@@ -13,7 +13,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from typing import Final
@@ -49,8 +48,6 @@ _ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN, AccessRule
 
 LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catch up.
 """
-_CATCH_UP_S: Final = 2.0
-"""How long a member that knows no user tries to catch up. Well below etcdctl's default timeout."""
 
 
 def is_restricted_learner(node: Node) -> bool:
@@ -209,7 +206,7 @@ class Interceptors:
                     raise
         elif self._node.leader_id and not self._node.is_leader:
             # It knows no user, but it may be new or lag far behind.
-            await asyncio.wait((self._node.users.next_round(),), timeout=_CATCH_UP_S)
+            await self._node.users.try_catch_up()
         self._node.users.permit_admin(principal)
 
     def stream(

@@ -61,6 +61,8 @@ _Renewals: TypeAlias = Sequence[tuple[Principal | None, int]]
 """Lease IDs, each with the principal that wants to renew it."""
 _READ_ATTEMPTS: Final = 3
 """A leader change fails the read in flight."""
+_TRY_CATCH_UP_S: Final = 2.0
+"""Well below etcdctl's default timeout."""
 
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
@@ -248,6 +250,10 @@ class Users:
     async def catch_up(self) -> bool:
         """Waits for `next_round` and returns its result."""
         return await asyncio.shield(self.next_round())
+
+    async def try_catch_up(self) -> None:
+        """Like `catch_up`, but gives up soon, for requests that a stalled member must serve."""
+        await asyncio.wait((self.next_round(),), timeout=_TRY_CATCH_UP_S)
 
     async def is_outdated(self, auth: AuthState) -> bool:
         """Returns whether the cluster has replaced `auth`, which has denied a request.

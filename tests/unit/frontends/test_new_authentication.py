@@ -130,6 +130,21 @@ async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeou
         assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
 
 
+@on_leaping_loop
+async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
+    async with unsecured(tmp_path) as cluster:
+        leader, other = cluster.nodes["a"], cluster.nodes["c"]
+        await leader.linearize()
+        leader.runtime.core.applier.pause()
+        await cluster.frontends.put("/v1/kv/k", member="c", data="value")
+        await InProcessCalls(cluster.frontends.apis["a"].table).call_raw(
+            "/etcdserverpb.Maintenance/MoveLeader",
+            rpc_pb2.MoveLeaderRequest(targetID=other.member_id).SerializeToString(),
+            CallerInfo({}, "", 5.0),
+        )
+        assert other.is_leader
+
+
 @pytest.mark.parametrize(
     ("path", "message"),
     [
