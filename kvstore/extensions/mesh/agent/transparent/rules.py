@@ -190,7 +190,7 @@ table inet kvstore {{
     type filter hook input priority filter
     tcp dport {LISTEN_PORT} ct status & dnat == 0 reject with tcp reset
     iifname "lo" accept
-    meta l4proto {{ icmp, ipv6-icmp }} accept
+    meta l4proto {{ icmp, icmpv6 }} accept
     ct state established,related accept
     ct state invalid drop
     {accepted}
