@@ -83,7 +83,7 @@ def test_server_serves_stops_and_resumes_with_its_data(tmp_path: Path) -> None:
         assert json.loads(output.splitlines()[-1])["msg"] == "stopped"
 
 
-def test_the_health_port_opens_after_every_other_port(tmp_path: Path) -> None:
+def test_health_passes_only_when_every_port_is_open(tmp_path: Path) -> None:
     """A load balancer sends requests to every port as soon as its probe passes."""
     ports = dict(zip(("consul", "eureka", "zookeeper", "dns"), free_ports(4), strict=True))
     flags = [f"--listen-{api}=127.0.0.1:{port}" for api, port in ports.items()]
@@ -92,11 +92,19 @@ def test_the_health_port_opens_after_every_other_port(tmp_path: Path) -> None:
         with socket.socket() as probe:
             return not probe.connect_ex(("127.0.0.1", port))
 
+    def is_healthy(port: int) -> bool:
+        # The port itself opens earlier if the start takes over a second, and responds with 503.
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=within_s(10)):
+                return True
+        except OSError:
+            return False
+
     with make_cluster(tmp_path, extra=flags) as cluster:
         (server,) = cluster.servers
         server.stop()
-        server.start(wait=False)  # a member without data would answer probes while it catches up
-        while not accepts(server.http_port):
+        server.start(wait=False)
+        while not is_healthy(server.http_port):
             assert server.running, server.log()
             time.sleep(0.002)
         assert [api for api, port in ports.items() if not accepts(port)] == []
