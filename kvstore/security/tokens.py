@@ -34,7 +34,7 @@ def new_secret() -> str:
 
 def digest_of(secret: str) -> bytes:
     """Returns the hash that is stored in place of a secret. The secret must be unguessable."""
-    return sha256(secret.encode()).digest()
+    return sha256(secret.encode(errors="surrogatepass")).digest()
 
 
 def index_of(token: str) -> int | None:

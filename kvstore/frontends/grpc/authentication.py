@@ -25,6 +25,7 @@ from kvstore.security.tokens import (
 )
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
+from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, ANONYMOUS_SECRET, alias_of
 
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000
@@ -40,6 +41,7 @@ _AUTH_METHODS: Final = {
     AuthMethod.LOGIN: "password",
     AuthMethod.SIGNED: "jwt",
     AuthMethod.TOKEN: "token",
+    AuthMethod.ACL: "acl-token",
 }
 
 
@@ -160,6 +162,28 @@ class Authenticator:
             raise INVALID_AUTH_TOKEN
         return None
 
+    def find_with_acl(
+        self, source: CredentialSource, *, caught_up: bool = False
+    ) -> Principal | None:
+        """Like `find`, but also accepts ACL tokens. Only for APIs that enforce their rules."""
+        secret = _token_in(source.metadata)
+        if secret is None and (principal := self.find(source)) is not None:
+            return principal
+        if self.auth.enabled and (stale := self._staleness.error) is not None:
+            raise stale
+        token = self.auth.acl.get(alias_of(secret) if secret else ANONYMOUS_ALIAS)
+        if token is not None and not 0 < token.expires_ms <= self._node.wall_ms():
+            return Principal(AuthMethod.ACL, token.key, token.created)
+        if secret in (None, ANONYMOUS_SECRET):
+            return None
+        try:
+            return self.find(source, caught_up=caught_up)
+        except EtcdError as error:
+            if caught_up or token is not None:
+                raise
+            detach(error)
+        raise LoginNotAppliedError  # an ACL token's secret can have any form
+
     def authenticate(self, source: CredentialSource) -> None:
         """Raises if authentication is required and the caller has no valid credentials."""
         if not self.auth.enabled:
@@ -222,17 +246,18 @@ class Authenticator:
             raise LoginNotAppliedError
         return verified[0]
 
-    async def wait(self, source: CredentialSource) -> Principal | None:
+    async def wait(self, source: CredentialSource, *, acl: bool = False) -> Principal | None:
         """Like `find`, but catches up if the token may be newer than this member's state.
 
         A token is issued only after its entry has been applied on some member. After a linearizable
         read barrier, that entry is therefore either applied here or never existed. Raises
         UNAVAILABLE without a quorum, so that the client tries another member.
         """
+        find = self.find_with_acl if acl else self.find
         try:
-            return self.find(source)
+            return find(source)
         except LoginNotAppliedError:
             caught_up = await self.users.catch_up()
         if not caught_up and self.auth.enabled:
             raise _UNVERIFIED
-        return self.find(source, caught_up=True)
+        return find(source, caught_up=True)

@@ -39,6 +39,7 @@ class HttpAuthenticator:
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
         self.local_token = authenticator.local_token
+        self.subscribers = authenticator.subscribers
 
     @property
     def enabled(self) -> bool:
@@ -54,17 +55,19 @@ class HttpAuthenticator:
             return CallerInfo(metadata, "", None)
         return CallerInfo(metadata, peer_name(transport), None, certificate_user(transport))
 
-    async def authenticate(self, request: web.Request, token: str = "") -> UserPermissions | None:
+    async def authenticate(
+        self, request: web.Request, token: str = "", *, acl: bool = False
+    ) -> UserPermissions | None:
         """Authenticates the client and sets it as the principal of the current task.
 
         Returns its permissions, like `permissions`. Raises one of `TOKEN_ERRORS` for an invalid
         token, or UNAVAILABLE if this member cannot verify it. Call it again after a long wait,
-        during which the token may have expired.
+        during which the token may have expired. With `acl`, ACL tokens are accepted too.
         """
         caller = self.caller(request, token)
         if (exchange := exchange_of(request)) is not None:
             exchange.is_authorized = None
-        principal = await self._authenticator.wait(caller)
+        principal = await self._authenticator.wait(caller, acl=acl)
         if (
             principal is not PRINCIPAL.get()
         ):  # a modified context costs about 500 bytes per waiting request
@@ -72,18 +75,19 @@ class HttpAuthenticator:
         permissions = self.permissions()
         if exchange is not None:
             auth = self._authenticator.auth
-            exchange.is_authorized = partial(self._is_unchanged, caller, principal, auth)
+            exchange.is_authorized = partial(self._is_unchanged, caller, principal, auth, acl)
         return permissions
 
     def _is_unchanged(
-        self, caller: CallerInfo, principal: Principal | None, auth: AuthState
+        self, caller: CallerInfo, principal: Principal | None, auth: AuthState, acl: bool
     ) -> bool:
         """Authenticates a caller again. Returns whether it is still the same principal, and no
         user, role or token has changed."""
         if self._authenticator.auth is not auth:
             return False
+        find = self._authenticator.find_with_acl if acl else self._authenticator.find
         try:
-            found = self._authenticator.find(caller)
+            found = find(caller)
         except EtcdError as error:
             detach(error)
             return False

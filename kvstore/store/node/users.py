@@ -36,7 +36,7 @@ from kvstore.store.statemachine.auth.changes import (
 )
 from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User
 from kvstore.store.statemachine.command import CommandKind, login_payload
-from kvstore.store.statemachine.features import AUTH
+from kvstore.store.statemachine.features import ACL_TOKENS, AUTH
 from kvstore.store.statemachine.limits import SLICE_VALUES
 
 __all__ = (
@@ -153,6 +153,8 @@ class Users:
             if apply_change(self.state, payload) is self.state:
                 return node.revision
             await self._enable_feature(AUTH)
+        if change is AuthChange.ACL:
+            await self._enable_feature(ACL_TOKENS)
         return (await node.write_async(CommandKind.AUTH_CHANGE, payload, principal)).revision
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 AUTH: Final = "auth"
 """Users, roles and permissions: commands 20 to 39."""
 
+ACL_TOKENS: Final = "acl-tokens"
+"""Consul's tokens, roles and policies: `AuthChange.ACL` and `AuthMethod.ACL`."""
+
 HEALTH_RESERVE: Final = "health-reserve"
 """Health updates while the store is full: the RESERVE_BATCH command."""
 
@@ -48,12 +51,13 @@ KNOWN: Final[dict[str, str]] = {
     AUTH: "0.2.0",
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
+    ACL_TOKENS: "0.2.0 (a build that supports Consul's ACL tokens)",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
     LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
+ON_DEMAND: Final = frozenset((AUTH, ACL_TOKENS, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
 """The features that the leader does not enable automatically."""
 
 

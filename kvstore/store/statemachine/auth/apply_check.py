@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION
-from kvstore.store.statemachine.auth.changes import apply_change
+from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.auth.changes import AuthChange, apply_change
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.command import CommandKind, read_login
@@ -51,7 +52,9 @@ def authorize_entry(pending: PendingState, kind: int, payload: bytes) -> tuple[i
 def change(pending: PendingState, payload: bytes) -> bytes:
     """Changes users, roles or tokens, or enables or disables authentication."""
     if pending.permissions is not None:
-        pending.permissions.require_admin()
+        rules = pending.permissions.rules if payload[:1] == bytes((AuthChange.ACL,)) else None
+        if rules is None or not rules.allows("acl", b"", Access.WRITE):
+            pending.permissions.require_admin()
     auth = apply_change(pending.state.auth, payload)
     if auth is not pending.state.auth:
         pending.state = pending.state._replace(auth=auth)

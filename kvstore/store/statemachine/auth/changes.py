@@ -16,6 +16,7 @@ import msgpack
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
+from kvstore.store.statemachine.auth.acl import AclRecord
 from kvstore.store.statemachine.auth.state import ROOT, AuthState, Permission, Role, Token, User
 from kvstore.store.statemachine.command import CommandError
 
@@ -38,6 +39,8 @@ class AuthChange(IntEnum):
     """Payload (msgpack): the token's name, its user and the SHA-256 of its secret."""
     TOKEN_REVOKE = 13
     """Payload (msgpack): the token's name."""
+    ACL = 14
+    """Payload (msgpack): a list of the arguments of `AclTable.after`, applied atomically."""
 
 
 def change_payload(change: AuthChange, request: bytes) -> bytes:
@@ -254,6 +257,18 @@ def _token_revoke(auth: AuthState, name: Any) -> AuthState:
     return auth.changed(tokens=_without(auth.tokens, name))
 
 
+def _acl_change(auth: AuthState, changes: Any) -> AuthState:
+    if not auth.enabled:  # anyone could otherwise prepare a token for later
+        raise errors.AUTH_NOT_ENABLED
+    acl = auth.acl
+    try:
+        for key, expected, fields in changes:
+            acl = acl.after(key, expected, fields and AclRecord(*fields))
+    except (ValueError, TypeError, AttributeError) as error:
+        raise CommandError(f"cannot decode an ACL change: {error}") from error
+    return auth.changed(acl=acl)
+
+
 def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key != name}
 
@@ -286,4 +301,5 @@ _HANDLERS: Final[Mapping[AuthChange, _ChangeHandler]] = {
     ),
     AuthChange.TOKEN_CREATE: _ChangeHandler(None, _token_create),
     AuthChange.TOKEN_REVOKE: _ChangeHandler(None, _token_revoke),
+    AuthChange.ACL: _ChangeHandler(None, _acl_change),
 }

@@ -21,6 +21,7 @@ from kvstore.errors import (
     USER_NOT_FOUND,
     EtcdError,
 )
+from kvstore.store.statemachine.auth.acl import RuleSet
 
 OPEN: Final = b"\x00"
 """The range end of an open-ended range."""
@@ -85,7 +86,7 @@ _NOTHING: Final = KeyRanges()
 class UserPermissions:
     """The permissions of a non-administrator. Administrators are represented by None."""
 
-    __slots__ = ("_admin_error", "authenticated", "error", "readable", "valid", "writable")
+    __slots__ = ("_admin_error", "authenticated", "error", "readable", "rules", "valid", "writable")
 
     def __init__(
         self,
@@ -96,6 +97,7 @@ class UserPermissions:
         admin_error: EtcdError | None = PERMISSION_DENIED,
         authenticated: bool = True,
         valid: bool = True,
+        rules: RuleSet | None = None,
     ) -> None:
         """Creates a permission set.
 
@@ -113,6 +115,8 @@ class UserPermissions:
         """False for an anonymous request."""
         self.valid = valid
         """False if the credential is outdated or revoked, or its user does not exist."""
+        self.rules = rules
+        """The rules of an ACL token, or None for a user."""
 
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""

@@ -11,6 +11,8 @@ import struct
 from enum import IntEnum
 from typing import Final
 
+import msgpack
+
 from kvstore.store.statemachine.command import CommandError
 
 
@@ -27,6 +29,8 @@ class AuthMethod(IntEnum):
     """A JWT issued at auth revision `at`. Grants key access until any user or role changes."""
     TOKEN = 4
     """The long-lived token whose `mark` is `at`. Valid until it is revoked."""
+    ACL = 5
+    """The ACL token with the key `user` that was created at `at` (see `acl`)."""
 
 
 _HEAD: Final = struct.Struct(">BBQI")
@@ -37,13 +41,24 @@ _HEAD_BYTES: Final = _HEAD.size
 class Principal:
     """An authenticated identity."""
 
-    __slots__ = ("at", "method", "packed", "user")
+    __slots__ = ("at", "method", "needs", "packed", "scope", "user")
 
-    def __init__(self, method: AuthMethod, user: str = "", at: int = 0) -> None:
+    def __init__(
+        self,
+        method: AuthMethod,
+        user: str = "",
+        at: int = 0,
+        needs: tuple[tuple[str, bytes, int], ...] = (),
+        scope: tuple[tuple[bytes, bytes], ...] = (),
+    ) -> None:
         self.method = method
         self.user = user
         self.at = at
-        name = user.encode()
+        self.needs = needs
+        """The resource type, name and access of each permission that an ACL token must have."""
+        self.scope = scope
+        """The key ranges that the request may use if the token has them."""
+        name = msgpack.packb((user, needs, scope)) if method is AuthMethod.ACL else user.encode()
         self.packed = _HEAD.pack(0, method, at, len(name))[1:] + name
         """The serialized principal, which follows the command kind in a log entry."""
 
@@ -69,6 +84,9 @@ def unpack(packed: bytes) -> Principal:
         name = packed[_HEAD_BYTES - 1 :]
         if len(name) != length:
             raise ValueError(f"name has {len(name)} bytes, expected {length}")
+        if method == AuthMethod.ACL:
+            user, needs, scope = msgpack.unpackb(name, use_list=False)
+            return Principal(AuthMethod.ACL, user, at, needs, scope)
         return Principal(AuthMethod(method), name.decode(), at)
-    except (ValueError, struct.error) as error:
+    except (ValueError, TypeError, struct.error) as error:
         raise CommandError(f"cannot decode the principal of a command: {error}") from error

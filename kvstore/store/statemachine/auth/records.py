@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgpack
 
+from kvstore.store.statemachine.auth.acl import NO_ACLS, AclRecord
 from kvstore.store.statemachine.auth.state import EMPTY, AuthState, Permission, Role, Token, User
 from kvstore.store.statemachine.tables import META
 from kvstore.store.storage.store import ReadTxn, WriteTxn
@@ -20,6 +21,8 @@ _END: Final = b"auti"
 _USER: Final = b"auth/user/"
 _ROLE: Final = b"auth/role/"
 _TOKEN: Final = b"auth/token/"
+_ACL: Final = b"auth/acl/"
+_ACL_REVISION: Final = b"auth/acl-revision"
 
 
 def load_auth(txn: ReadTxn) -> AuthState:
@@ -31,6 +34,8 @@ def load_auth(txn: ReadTxn) -> AuthState:
     users: dict[str, User] = {}
     roles: dict[str, Role] = {}
     tokens: dict[str, Token] = {}
+    acl_records: list[AclRecord] = []
+    acl_revision = NO_ACLS.revision
     for key, stored in txn.scan(META, _FIRST + b"/", _END):
         name, *fields = msgpack.unpackb(stored)
         if key.startswith(_USER):
@@ -40,8 +45,18 @@ def load_auth(txn: ReadTxn) -> AuthState:
             roles[name] = Role(name, tuple(Permission(*each) for each in fields[0]))
         elif key.startswith(_TOKEN):
             tokens[name] = Token(name, *fields)
+        elif key.startswith(_ACL):
+            acl_records.append(AclRecord(*msgpack.unpackb(stored, use_list=False)))
+        elif key == _ACL_REVISION:
+            acl_revision = name
     return AuthState(
-        enabled=enabled, revision=revision, since=since, users=users, roles=roles, tokens=tokens
+        enabled=enabled,
+        revision=revision,
+        since=since,
+        users=users,
+        roles=roles,
+        tokens=tokens,
+        acl=NO_ACLS.replaced((), acl_records, acl_revision),
     )
 
 
@@ -51,6 +66,15 @@ def save_auth(txn: WriteTxn, before: AuthState, after: AuthState) -> None:
     _save(txn, _USER, before.users, after.users)
     _save(txn, _ROLE, before.roles, after.roles)
     _save(txn, _TOKEN, before.tokens, after.tokens)
+    if after.acl.revision != before.acl.revision:
+        txn.put(META, _ACL_REVISION, msgpack.packb([after.acl.revision]))
+        for old, new in zip(before.acl.shards, after.acl.shards, strict=True):
+            if old is not new:
+                _save(txn, _ACL, _without_aliases(old), _without_aliases(new))
+
+
+def _without_aliases(shard: Mapping[str, AclRecord]) -> dict[str, AclRecord]:
+    return {key: each for key, each in shard.items() if key == each.key}
 
 
 def _save(txn: WriteTxn, kind: bytes, before: Mapping[str, Any], after: Mapping[str, Any]) -> None:

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
+from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, NO_ACLS, AclTable
 from kvstore.store.statemachine.auth.permissions import (
     ANONYMOUS,
     NAMELESS,
@@ -28,6 +29,7 @@ READ_WRITE: Final = 2
 
 _CACHE_MAX: Final = 10_000
 """The maximum number of principals whose permissions are cached."""
+_CACHED_PRINCIPAL_BYTES_MAX: Final = 1024
 
 
 class Permission(NamedTuple):
@@ -76,7 +78,7 @@ class Token(NamedTuple):
         return int.from_bytes(self.digest[:8])
 
 
-_FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens")
+_FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens", "acl")
 
 
 class AuthState:
@@ -93,6 +95,7 @@ class AuthState:
         users: Mapping[str, User] = MappingProxyType({}),
         roles: Mapping[str, Role] = MappingProxyType({}),
         tokens: Mapping[str, Token] = MappingProxyType({}),
+        acl: AclTable = NO_ACLS,
     ) -> None:
         self.enabled = enabled
         self.revision = revision
@@ -103,6 +106,7 @@ class AuthState:
         self.users = users
         self.roles = roles
         self.tokens = tokens
+        self.acl = acl
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._token_holders: set[tuple[str, int]] | None = None
@@ -148,7 +152,7 @@ class AuthState:
         Only the user's current permissions apply. A later user with the same name grants none, and
         neither does a revoked long-lived token.
         """
-        if principal is None or principal.method is AuthMethod.MEMBER:
+        if principal is None or principal.method in (AuthMethod.MEMBER, AuthMethod.ACL):
             return self.permissions(principal)
         user = self.users.get(principal.user)
         if user is None:
@@ -170,7 +174,8 @@ class AuthState:
             found = self._resolve(unpack(packed))
             if len(self._by_principal) >= _CACHE_MAX:
                 self._by_principal.clear()
-            self._by_principal[packed] = found
+            if len(packed) <= _CACHED_PRINCIPAL_BYTES_MAX:
+                self._by_principal[packed] = found
         if isinstance(found, EtcdError):
             raise found
         return found
@@ -180,6 +185,8 @@ class AuthState:
         match principal.method:
             case AuthMethod.MEMBER:
                 return None
+            case AuthMethod.ACL:
+                return self._acl_permissions(principal)
             case AuthMethod.LOGIN:
                 if user is None or principal.at < max(user.since, self.since):
                     return INVALID_AUTH_TOKEN
@@ -194,6 +201,16 @@ class AuthState:
         if principal.method is AuthMethod.SIGNED and principal.at < self.revision:
             return (permissions or UNKNOWN).outdated(admin=permissions is None)
         return permissions
+
+    def _acl_permissions(self, principal: Principal) -> UserPermissions | EtcdError:
+        token = self.acl.get(principal.user)
+        if token is None or token.created != principal.at:
+            return INVALID_AUTH_TOKEN
+        rules = self.acl.rules_of(token)
+        granted = principal.needs and all(rules.allows(*each) for each in principal.needs)
+        keys = KeyRanges(principal.scope if granted else ())
+        known = token.alias != ANONYMOUS_ALIAS or rules.can_write
+        return UserPermissions(keys, keys, authenticated=known, rules=rules)
 
     def _is_revoked(self, principal: Principal) -> bool:
         """Returns whether a principal's long-lived token no longer exists."""
