@@ -342,3 +342,50 @@ TXN_CHECK: Final = ObjectSchema(
     {"Verb": _string, "Check": ObjectSchema({**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS}).read}
 )
 """`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""
+
+
+# ---- ACL records ---------------------------------------------------------------------------------
+
+
+def _unsupported(value: Any, field: str) -> None:
+    if value:
+        raise _decode_error(f"{field} is not supported here; link a policy instead")
+
+
+_ACL_COMMON: Final[Mapping[str, FieldParser]] = {
+    **_INDEXES,
+    "Description": _string,
+    "Hash": _ignored,
+    "Imported": _ignored,
+    "Namespace": _must_be_empty,
+    "Partition": _must_be_empty,
+}
+_ACL_NAME: Final[Mapping[str, FieldParser]] = {"ID": _string, "Name": _string}
+_ACL_LINKS: Final = _list_of(ObjectSchema(_ACL_NAME))
+_ACL_GRANTS: Final[Mapping[str, FieldParser]] = {
+    "Policies": _ACL_LINKS,
+    "ServiceIdentities": _list_of(ObjectSchema({"ServiceName": _string, "Datacenters": _strings})),
+    "NodeIdentities": _list_of(ObjectSchema({"NodeName": _string, "Datacenter": _string})),
+    "TemplatedPolicies": _unsupported,
+}
+ACL_RECORDS: Final = {
+    "policy": ObjectSchema({**_ACL_COMMON, **_ACL_NAME, "Rules": _string, "Datacenters": _strings}),
+    "role": ObjectSchema({**_ACL_COMMON, **_ACL_NAME, **_ACL_GRANTS}),
+    "token": ObjectSchema(
+        {
+            **_ACL_COMMON,
+            **_ACL_GRANTS,
+            "AccessorID": _string,
+            "SecretID": _string,
+            "Name": _string,
+            "Roles": _ACL_LINKS,
+            "Local": _boolean,
+            "ExpirationTTL": _seconds,
+            "ExpirationTime": _string,
+            "CreateTime": _string,
+            "AuthMethod": _unsupported,
+            "Rules": _unsupported,
+        }
+    ),
+}
+ACL_QUESTION: Final = ObjectSchema({"Resource": _string, "Segment": _string, "Access": _string})

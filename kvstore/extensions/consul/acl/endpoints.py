@@ -1,0 +1,252 @@
+"""Handlers for `/v1/acl/`, and for the permission queries of local agents."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+from uuid import NAMESPACE_URL, uuid5
+
+from kvstore.base.audit_notes import note, note_kind
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID, Authorizer
+from kvstore.extensions.consul.acl.rules import NAMED, UNNAMED
+from kvstore.extensions.consul.acl.store import (
+    ID_FIELDS,
+    LINK_FIELDS,
+    MANAGEMENT_ID,
+    AclStore,
+    Fields,
+)
+from kvstore.extensions.consul.body_fields import ACL_QUESTION, ACL_RECORDS, read
+from kvstore.extensions.consul.change_index import ChangeIndex
+from kvstore.extensions.consul.lookups import rows_of, serialize
+from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
+from kvstore.extensions.consul.request import ConsulRequest
+from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.storage import kv_prefix
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.foreign_names import label_of
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, node_key, service_prefix
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.users import AuthMethod, UserPermissions
+from kvstore.store.statemachine.auth.acl import Access
+
+_Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
+_LISTS: Final = {"token": "tokens", "role": "roles", "policy": "policies"}
+_LEVELS: Final = {"read": Access.READ, "list": Access.LIST, "write": Access.WRITE}
+_NOT_FOUND: Final = "ACL not found"
+_TOPIC: Final = "acl"
+
+
+class AclEndpoints:
+    """Endpoints that manage tokens, roles and policies."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._users = context.node.users
+        self._authorizer = Authorizer(context)
+        self._store = AclStore(context.node, context.datacenter)
+        self.change_index = ChangeIndex()
+        context.authenticator.subscribers.append(self._on_change)
+        routes: dict[tuple[str, str], _Handler] = {
+            ("GET", "acl/token/self"): self._self,
+            ("PUT", "acl/bootstrap"): self._bootstrap,
+            ("GET", "acl/replication"): self._replication,
+            ("GET", "acl/auth-methods"): self._empty_list,
+            ("GET", "acl/binding-rules"): self._empty_list,
+            **{(method, "acl/"): self._unsupported for method in ("GET", "PUT", "POST", "DELETE")},
+            **{("GET", f"acl/{kind}/name/"): partial(self._by_name, kind) for kind in LINK_FIELDS},
+        }
+        for kind, plural in _LISTS.items():
+            routes["GET", f"acl/{plural}"] = partial(self._list, kind)
+            routes["GET", f"acl/{kind}/"] = partial(self._by_id, kind)
+            routes["PUT", f"acl/{kind}"] = routes["PUT", f"acl/{kind}/"] = partial(self._save, kind)
+            routes["DELETE", f"acl/{kind}/"] = partial(self._delete, kind)
+        self.routes: dict[tuple[str, str], _Handler] = {
+            **{route: partial(self._if_enabled, handler) for route, handler in routes.items()},
+            ("POST", "internal/acl/authorize"): self._authorize,
+        }
+
+    def _on_change(self) -> None:
+        self.change_index.advance((_TOPIC,), self._revision)
+
+    @property
+    def _revision(self) -> int:
+        return self._users.state.acl.revision
+
+    async def _if_enabled(self, handler: _Handler, req: ConsulRequest) -> ConsulResult:
+        """Calls a handler on a current state, after the wait of a blocking query."""
+        if not self._users.state.enabled:
+            await self._users.try_catch_up()
+        elif req.index >= self._revision and req.request.method == "GET":
+            await self.change_index.wait(_TOPIC, req.index, req.wait_s)
+        if self._users.state.enabled and not req.has("stale"):
+            await self._context.node.linearize()
+        await req.authenticate(self._context.authenticator)
+        if not self._users.state.enabled:
+            raise ApiError(
+                HTTPStatus.UNAUTHORIZED,
+                "ACL support disabled: run `kvstore auth enable` to enforce tokens and policies",
+            )
+        return await handler(req)
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    async def _list(self, kind: str, req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.READ)
+        if req.text("filter"):
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"?filter is not supported for {_LISTS[kind]}")
+        revision = self._revision
+        links = {f"{each}/{req.text(each).lower()}" for each in LINK_FIELDS if req.text(each)}
+        records = [] if req.text("authmethod") else self._store.records(kind)
+        service = req.text("servicename")
+
+        def is_selected(row: Fields) -> bool:
+            row.pop("Rules", None)
+            identities = row.get("ServiceIdentities", ())
+            return not service or any(each["ServiceName"] == service for each in identities)
+
+        linking = (each for each in records if links.issubset(each.links))
+        rows = await rows_of(linking, self._store.render, is_selected)
+        return ConsulResult(body=await serialize(rows, pretty=req.has("pretty")), index=revision)
+
+    async def _by_id(self, kind: str, req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.READ)
+        record = self._store.find(kind, req.require_name(f"{kind} ID"))
+        if record is None:
+            status = HTTPStatus.NOT_FOUND if kind == "role" else HTTPStatus.FORBIDDEN
+            raise ApiError(status, _NOT_FOUND)
+        fields = self._store.render(record)
+        if kind == "token" and req.flag("expanded"):
+            roles = self._linked("role", fields)
+            fields |= {
+                "ExpandedRoles": roles,
+                "ExpandedPolicies": self._linked("policy", fields, *roles),
+                "AgentACLDefaultPolicy": "deny",
+            }
+        return ConsulResult(fields, self._revision)
+
+    def _linked(self, kind: str, *owners: Fields) -> list[Fields]:
+        ids = sorted({link["ID"] for each in owners for link in each.get(LINK_FIELDS[kind], ())})
+        return [self._store.render(found) for id_ in ids if (found := self._store.find(kind, id_))]
+
+    async def _by_name(self, kind: str, req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.READ)
+        record = self._store.find_by_name(kind, req.require_name(f"{kind} name"))
+        if record is None:
+            raise ApiError(HTTPStatus.NOT_FOUND, _NOT_FOUND)
+        return ConsulResult(self._store.render(record), self._revision)
+
+    async def _self(self, req: ConsulRequest) -> ConsulResult:
+        principal = PRINCIPAL.get()
+        if principal is None or principal.method is AuthMethod.ACL:
+            id_ = principal.user.partition("/")[2] if principal else ANONYMOUS_ID
+            if not req.token or (record := self._store.find("token", id_)) is None:
+                raise ApiError(HTTPStatus.FORBIDDEN, _NOT_FOUND)
+            return ConsulResult(self._store.render(record, req.token), self._revision)
+        management = {"ID": MANAGEMENT_ID, "Name": "global-management"}
+        fields = {
+            "AccessorID": str(uuid5(NAMESPACE_URL, f"kvstore:user:{principal.user}")),
+            "SecretID": req.token,
+            "Description": f"kvstore user {principal.user}",
+            "Policies": [management] if req.permissions is None else [],
+            "Local": False,
+        }
+        return ConsulResult(fields, self._revision)
+
+    # ---- writing ---------------------------------------------------------------------------
+
+    async def _save(self, kind: str, req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.WRITE)
+        if kind == "token" and req.name.endswith("/clone"):
+            saved = await self._store.save(kind, "", await self._clone(req))
+        else:
+            saved = await self._store.save(kind, req.name, await req.object())
+        note(object=kind, object_id=saved[ID_FIELDS[kind]])
+        warning = saved.pop("Warning", "").replace('"', "'")
+        return ConsulResult(saved, headers={"Warning": f'299 - "{warning}"'} if warning else {})
+
+    async def _clone(self, req: ConsulRequest) -> Fields:
+        """Returns the definition of a token with the same permissions and expiration time."""
+        body = read(ACL_RECORDS["token"], await req.object()) if await req.body() else {}
+        original = self._store.find("token", req.name.removesuffix("/clone"))
+        if original is None:
+            raise ApiError(HTTPStatus.FORBIDDEN, _NOT_FOUND)
+        fields = self._store.render(original)
+        description = body.get("Description") or fields["Description"]
+        return {**fields, "AccessorID": "", "SecretID": "", "Description": description}
+
+    async def _delete(self, kind: str, req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.WRITE)
+        id_, principal = req.require_name(f"{kind} ID").lower(), PRINCIPAL.get()
+        if self._authorizer.rules and principal and principal.user == f"{kind}/{id_}":
+            raise ApiError(
+                HTTPStatus.INTERNAL_SERVER_ERROR,
+                "Deletion of the request's authorization token is not permitted",
+            )
+        if self._store.find(kind, id_):  # any other value could be a secret, sent by mistake
+            note(object=kind, object_id=id_)
+        await self._store.delete(kind, id_)
+        return ConsulResult(True)
+
+    # ---- features that kvstore lacks ---------------------------------------------------------
+
+    async def _bootstrap(self, _req: ConsulRequest) -> ConsulResult:
+        raise ApiError(
+            HTTPStatus.FORBIDDEN,
+            "Permission denied: ACL bootstrap no longer allowed; `kvstore user token` creates a "
+            "management token for a user with the root role",
+        )
+
+    async def _replication(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult({"Enabled": False, "Running": False, "SourceDatacenter": ""})
+
+    async def _empty_list(self, _req: ConsulRequest) -> ConsulResult:
+        self._authorizer.require_privileged("acl", "", Access.READ)
+        return ConsulResult([], self._revision)
+
+    async def _unsupported(self, _req: ConsulRequest) -> ConsulResult:
+        raise ApiError(
+            HTTPStatus.NOT_IMPLEMENTED,
+            "kvstore does not support auth methods, binding rules, templated policies or the "
+            "legacy ACL API; use /v1/acl/token, /v1/acl/role and /v1/acl/policy",
+        )
+
+    # ---- permission queries ------------------------------------------------------------------
+
+    async def _authorize(self, req: ConsulRequest) -> ConsulResult:
+        """Reports which of the listed permissions the client has."""
+        note_kind(None)
+        body = await req.json()
+        if not isinstance(body, list) or len(body) > limits.ACL_QUESTIONS_MAX:
+            text = f"Bad request: expected a list of at most {limits.ACL_QUESTIONS_MAX} permissions"
+            raise ApiError(HTTPStatus.BAD_REQUEST, text)
+        questions = [read(ACL_QUESTION, each) for each in body]
+        if not all(self._allows(req.permissions, each) for each in questions):
+            await self._users.try_catch_up()
+            await req.authenticate(self._context.authenticator)
+        answers = [{**each, "Allow": self._allows(req.permissions, each)} for each in questions]
+        return ConsulResult(answers)
+
+    def _allows(self, permissions: UserPermissions | None, question: Fields) -> bool:
+        resource, access = question.get("Resource", ""), _LEVELS.get(question.get("Access", ""))
+        if access is None or resource not in (*NAMED, *UNNAMED):
+            text = f"Bad request: invalid resource or access level in {question!r:.200}"
+            raise ApiError(HTTPStatus.BAD_REQUEST, text)
+        name = question.get("Segment", "") if resource in NAMED else ""
+        if permissions is None:
+            return True
+        if permissions.rules is not None:
+            return permissions.rules.allows(resource, name.encode(), access)
+        # A user needs permission on the keys that store the resource.
+        ranges = permissions.writable if access is Access.WRITE else permissions.readable
+        if resource in ("key", "node"):
+            key = node_key(name) if resource == "node" else kv_prefix(self._context) + name.encode()
+            return ranges.covers(key, b"")
+        service = service_prefix(ServiceName(DEFAULT_NAMESPACE, label_of(name)))
+        prefixes = {"service": service, "session": SESSIONS, "event": EVENTS, "query": QUERIES}
+        prefix = prefixes.get(resource)
+        return prefix is not None and ranges.covers(prefix, prefix_end(prefix))
