@@ -35,6 +35,9 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
         stored = consul_data(before)
         kept = {name: stored[name] for name in MAINTENANCE_FIELDS if name in stored}
         data = {**consul_data(requested), **kept}
+        if "tags" in stored and stored.get("file_tags", False) == data.get("file_tags"):
+            # Overridden tags remain until the definition file's tags change.
+            requested, data["tags"] = requested._replace(tags=before.tags), stored["tags"]
         requested = requested._replace(extra={**requested.extra, CONSUL_KEY: data})
     # Results of server-side checks are retained while the checks are unchanged. Other results
     # become obsolete when the reported status changes. Results included in the registration replace

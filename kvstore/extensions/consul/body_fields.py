@@ -296,6 +296,7 @@ CATALOG_REGISTRATION: Final = ObjectSchema(
         "Check": _CATALOG_CHECK.read,
         "Checks": _list_of(_CATALOG_CHECK),
         "SkipNodeUpdate": _boolean,
+        "AgentTTL": _seconds,  # not in Consul: the heartbeat of a `local_agent`
         "Token": _ignored,
         "PeerName": _must_be_empty,
         "Partition": _must_be_empty,
@@ -306,6 +307,7 @@ CATALOG_DEREGISTRATION: Final = ObjectSchema(
         "Datacenter": _string,
         "Node": _string,
         "Address": _ignored,
+        "AntiEntropy": _boolean,  # not in Consul: spares the services from other APIs
         "ServiceID": _string,
         "CheckID": _string,
         "Token": _ignored,

@@ -26,7 +26,7 @@ from kvstore.extensions.consul.filtering import (
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, rows_of
 from kvstore.extensions.consul.model.services import instance_of
-from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
@@ -35,7 +35,7 @@ from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard, wildcard_message
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, is_agent_managed
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.registry.authorization import may_read
 
@@ -164,7 +164,8 @@ class CatalogEndpoints:
         checks = await self._checks(body, service_id)
         own = [check for owner, check in checks if owner == service_id]
         store = partial(self._store, body, service, requested, checks)
-        with self._registrar.keeping_alive(name, {service_id or "", *(each for each, _ in checks)}):
+        owners = {service_id or "", *(each for each, _ in checks)}
+        with self._registrar.keeping_alive(name, owners, (ALIVE,) if "AgentTTL" in body else ()):
             await self._registrar.on_current_state(store, requested, own)
         return _TRUE
 
@@ -201,7 +202,10 @@ class CatalogEndpoints:
                 if not await self._registrar.add_check(name, owner, check):
                     raise _unknown_service(owner, check.definition.id)
                 await self._store_result(name, check)
-        if requested is not None:
+        entry = self._view.find(name, service_id or "")
+        if requested is not None and entry is not None and is_agent_managed(entry.valid_instance):
+            await self._registrar.override_tags(entry.name, requested)
+        elif requested is not None:
             own = [check for owner, check in checks if owner == service_id]
             stored = await self._registrar.register(requested, own, term)
             for check in own:
@@ -233,6 +237,8 @@ class CatalogEndpoints:
                 checks[check_id] = owner, parse_catalog_check(check)
             except ValidationError as error:
                 raise _server_error(str(error)) from None
+        if body.get("AgentTTL", 0) > 0:
+            checks[ALIVE] = "", agent_heartbeat(body["AgentTTL"])
         return list(checks.values())
 
     async def _store_result(self, node: str, check: CheckRequest) -> None:
@@ -248,7 +254,9 @@ class CatalogEndpoints:
         node = body.get("Node", "")
         if not node:
             raise _server_error("Must provide node")
-        if body.get("ServiceID"):
+        if body.get("AntiEntropy") and not body.get("CheckID"):
+            await self._registrar.deregister_for_agent(node, body.get("ServiceID", ""))
+        elif body.get("ServiceID"):
             await self._registrar.deregister(node, body["ServiceID"])
         elif body.get("CheckID"):
             await self._registrar.remove_check(node, body["CheckID"])

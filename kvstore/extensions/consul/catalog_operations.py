@@ -21,12 +21,24 @@ from kvstore.extensions.consul.check_states import (
     without_check,
 )
 from kvstore.extensions.consul.kv_operations import InvalidOperationError, PreconditionError
-from kvstore.extensions.consul.model.services import instance_of, service_id_of
+from kvstore.extensions.consul.model.services import (
+    instance_of,
+    service_id_of,
+    with_overridden_tags,
+)
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.rows import node_checks, node_row, node_service, service_checks
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.model.addresses import is_wildcard, wildcard_message
-from kvstore.model.instances import Instance, check, consul_data, encode, node_address_of, node_of
+from kvstore.model.instances import (
+    Instance,
+    check,
+    consul_data,
+    encode,
+    is_agent_managed,
+    node_address_of,
+    node_of,
+)
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.model.registration import after_register
 from kvstore.pb.rpc_pb2 import TxnRequest
@@ -291,6 +303,10 @@ class PendingCatalog:
             and "node" not in consul_data(before)
         ):
             before = None  # a different application, registered through another API
+        if before is not None and is_agent_managed(before):
+            self._permit(instance_key(before.name), True)
+            self._put(with_overridden_tags(requested, before, self._now_ms))
+            return self._service_result(self._pending_instance(before.name))
         self._write(with_checks(requested, (), before, self._now_ms), before)
         return self._service_result(self._pending_instance(requested.name))
 

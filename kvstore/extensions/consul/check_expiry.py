@@ -32,7 +32,7 @@ from kvstore.extensions.consul.check_states import (
     definitions_of,
     heartbeat_check,
 )
-from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.nodes import AGENT_FAILED, ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
@@ -96,6 +96,8 @@ class CheckReaper:
                 expire = partial(self._expire_node_check, check.definition.id)
                 if expire(node) is not node:
                     await self._registrar.change_node(node.name, expire)
+            if self._is_abandoned(node.name):
+                await self._registrar.deregister_for_agent(node.name)
         missing = set()
         names = list(self._view.timed)
         async for name in time_sliced(names):
@@ -165,7 +167,17 @@ class CheckReaper:
             return node
         if not check.definition.ttl_s or self._keys.is_alive(node.name, check_id):
             return node
-        return node.after_check_update(check_id, "critical", EXPIRED, self._member.wall_ms())
+        output = AGENT_FAILED if check_id == ALIVE else EXPIRED
+        return node.after_check_update(check_id, "critical", output, self._member.wall_ms())
+
+    def _is_abandoned(self, name: str) -> bool:
+        """Returns whether a node's agent failed long ago. The wall clock suffices, because an agent
+        that returns registers everything again."""
+        node = self._keys.nodes.get(name)
+        check = node.check(ALIVE) if node is not None else None
+        if check is None or not check.definition.ttl_s or check.status != "critical":
+            return False
+        return self._member.wall_ms() - check.since_ms > limits.FAILED_AGENT_S * 1000
 
     async def _remove(self, entry: CatalogEntry) -> None:
         """Deregisters a service unless it has changed since `entry` was read."""

@@ -309,7 +309,7 @@ def _reject_if_agent_managed(instance: Instance) -> None:
     if is_agent_managed(instance):
         raise ValidationError(
             f"cannot change the checks of service {service_id_of(instance)!r:.100}: it comes from "
-            "a definition file; edit the file and restart its agent"
+            "a definition file; edit the file and reload its agent"
         )
 
 

@@ -24,6 +24,8 @@ CHECKED_TTL_S: Final = 30
 """An instance with cluster-run checks becomes critical if no member runs them for this long."""
 REMOVAL_AFTER_MIN_S: Final = 60
 """Smaller values of DeregisterCriticalServiceAfter are raised to this."""
+FAILED_AGENT_S: Final = 72 * 3600
+"""Time after which the node of a failed agent is deregistered, as in Consul."""
 SWEEP_S: Final = 5.0
 """Interval between scans for expired checks."""
 FOLLOWER_EXPIRY_DELAY_S: Final = 0.5

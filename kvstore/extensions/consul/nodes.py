@@ -7,6 +7,7 @@ register from.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -15,7 +16,7 @@ from kvstore.base.go_values import json_object
 from kvstore.extensions.consul.check_definitions import STATUSES, CheckDefinition, CheckRequest
 from kvstore.extensions.consul.check_states import CheckState, after_node_check, with_maintenance
 from kvstore.model.instances import Instance
-from kvstore.model.limits import VALUE_BYTES_MAX
+from kvstore.model.limits import DURATION_MAX_S, VALUE_BYTES_MAX
 from kvstore.model.names import ValidationError
 
 ALIVE: Final = "serfHealth"
@@ -206,3 +207,10 @@ def node_id(name: str) -> str:
 ALIVE_AGENT: Final = CheckState(
     CheckDefinition(ALIVE, "Serf Health Status"), "passing", "Agent alive and reachable"
 )
+AGENT_FAILED: Final = "Agent not live or unreachable"
+
+
+def agent_heartbeat(ttl_s: float) -> CheckRequest:
+    """Returns a passing `serfHealth` check that fails unless it is registered again in time."""
+    definition = ALIVE_AGENT.definition._replace(ttl_s=min(math.ceil(ttl_s), DURATION_MAX_S))
+    return CheckRequest(definition, None, ALIVE_AGENT.status, ALIVE_AGENT.output)

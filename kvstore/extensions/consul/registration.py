@@ -33,10 +33,11 @@ from kvstore.extensions.consul.check_states import (
     with_maintenance,
     without_check,
 )
-from kvstore.extensions.consul.model.services import service_id_of
+from kvstore.extensions.consul.model.services import service_id_of, with_overridden_tags
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.nodes import MAINTENANCE, ConsulNode
+from kvstore.extensions.consul.snapshot_state import is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.instances import Instance, check, consul_data, node_of
@@ -279,6 +280,25 @@ class Registrar:
 
         return await self._writes.run((_id_key("service", node, service_id),), attempt)
 
+    async def override_tags(self, name: InstanceName, requested: Instance) -> None:
+        """Applies a catalog write to a service from a definition file."""
+        permit_key(self._member, instance_key(name))
+        await self.catch_up()
+        await self._amend(name, partial(with_overridden_tags, requested))
+
+    async def deregister_for_agent(self, node: str, service_id: str = "") -> None:
+        """Deregisters a service, or the whole node. Instances from other APIs remain: they are on
+        the node only because their address equals its name."""
+        await self.catch_up()
+        if not service_id:
+            permit_key(self._member, node_key(node))
+        for entry in self._view.on_node(node):
+            id_ = service_id_of(entry.valid_instance)
+            if service_id in ("", id_) and is_consul_registration(entry.instance):
+                await self.deregister(node, id_)
+        if not service_id:
+            await self._remove_node(node)
+
     async def set_maintenance(self, node: str, service_id: str, reason: str | None) -> bool:
         """Enables maintenance mode for a service, or disables it if `reason` is None. Returns False
         if the service does not exist."""
@@ -354,6 +374,9 @@ class Registrar:
             if node_of(entry.valid_instance) == node:
                 await self._registry.deregister(entry.name, "its node was deregistered")
                 await self._revoke_checks(entry.instance)
+        await self._remove_node(node)
+
+    async def _remove_node(self, node: str) -> None:
         stored_node = self._keys.nodes.get(node)
         for each in stored_node.checks if stored_node is not None else ():
             await self._keys.revoke_check(node, each.definition.id)

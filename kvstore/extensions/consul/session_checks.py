@@ -38,7 +38,7 @@ _MISSING: Final = "Missing"
 def failed_check(session: Session, statuses: Mapping[str, str]) -> str:
     """Describes the session's first missing or critical check. Returns "" if there is none.
 
-    There are no agents, so `serfHealth` passes unless a client has registered it as critical.
+    `serfHealth` passes on a node that has no agent.
     """
     for check_id in sorted(session.check_ids):
         if check_id not in statuses and check_id != ALIVE:

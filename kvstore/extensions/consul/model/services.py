@@ -13,6 +13,7 @@ that have no such field, or exceed its limits, are stored in `extra["consul"]`:
     id       the service ID
     name     the service name, if it is not a DNS label
     agent    true if `kvstore agent run` registered the service from a definition file
+    file_tags    the tags in that file, if the catalog may override them
     own      false if the service has no address and uses the node's
     tags, meta, warning, more        all tags, all of Meta, Weights.Warning, and other fields
 
@@ -28,7 +29,7 @@ from typing import Any, Final, TypeVar
 from kvstore.model import limits
 from kvstore.model.checks.addresses import is_ip
 from kvstore.model.foreign_names import id_of, label_of
-from kvstore.model.instances import CONSUL_KEY, Instance, Status, consul_data, consul_string
+from kvstore.model.instances import CONSUL_KEY, Instance, Reason, Status, consul_data, consul_string
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 
 T = TypeVar("T")
@@ -139,6 +140,18 @@ def tags_of(instance: Instance) -> list[str]:
     """Returns all tags of a service, including those that exceed the registry's limits."""
     tags = consul_data(instance).get("tags")
     return tags if isinstance(tags, list) and _are_strings(tags) else list(instance.tags)
+
+
+def with_overridden_tags(requested: Instance, instance: Instance, now_ms: int) -> Instance:
+    """Returns a service from a definition file after a catalog write of `requested`.
+
+    Only its tags can change, and only with `enable_tag_override`. A Consul agent reverts the rest.
+    """
+    if not service_of(instance)["EnableTagOverride"] or tags_of(requested) == tags_of(instance):
+        return instance
+    extra = {**instance.extra, CONSUL_KEY: {**consul_data(instance), "tags": tags_of(requested)}}
+    reason = Reason("updated", instance.reason.text)
+    return instance.changed(reason, now_ms, tags=requested.tags, extra=extra)
 
 
 def instance_id(node: str, service_id: str) -> str:
