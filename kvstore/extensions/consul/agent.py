@@ -18,6 +18,11 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.go_values import BadValueError, parse_bool
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+    is_service_visible,
+    is_visible,
+)
 from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
 from kvstore.extensions.consul.check_definitions import (
     STATUSES,
@@ -43,7 +48,6 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
-from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
 
 _LOG = logging.getLogger(__name__)
@@ -173,6 +177,7 @@ class AgentWrites:
         node = self._node(req)
         with self._registrar.keeping_alive(node, (service_id,), (check_request.definition.id,)):
             await self._registrar.catch_up()
+            self._registrar.require_check(node, check_request.definition.id)
             added = await self._registrar.add_check(node, service_id, check_request)
         if not added:
             raise ApiError(HTTPStatus.NOT_FOUND, f'ServiceID "{service_id}" does not exist')
@@ -241,6 +246,7 @@ class AgentReads:
         self._context = context
         self._view = reader.view
         self._reader = reader
+        self._authorizer = Authorizer(context)
         self.routes = {
             ("GET", "agent/services"): self._services,
             ("GET", "agent/service/"): self._service,
@@ -267,7 +273,7 @@ class AgentReads:
         await self._reader.ready(req)
         predicate = read_filter(req.text("filter"), CHECKS)
         node = self._agent(req)
-        rows = _own_checks(node) if req.permissions is None else []
+        rows = _own_checks(node) if is_visible(req.permissions, "node", node.name) else []
         async for entry in time_sliced(self._reader.on_node(req, node.name)):
             rows += service_checks(entry, node.name)
         return ConsulResult(
@@ -290,7 +296,7 @@ class AgentReads:
             entry = self._view.find(node.name, req.name)
             if entry is None:
                 raise ApiError(HTTPStatus.NOT_FOUND, f"unknown service ID: {req.name}")
-            if not may_read(self._context.authenticator.permissions(), entry.name.of):
+            if not is_service_visible(req.permissions, entry.valid_instance):
                 raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
             row = agent_service(entry.valid_instance, self._context.datacenter)
             row["ContentHash"] = _hash(row)
@@ -303,7 +309,9 @@ class AgentReads:
         await self._reader.ready(req)
         node = self._agent(req)
         entry = self._view.find(node.name, req.name)
-        if entry is None or not may_read(req.permissions, entry.name.of):
+        if entry is not None:
+            self._authorizer.check("service", service_name_of(entry.valid_instance))
+        if entry is None or not is_service_visible(req.permissions, entry.valid_instance):
             empty_result = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
             return _health_response(req, f"ServiceId {req.name} not found", empty_result)
         row = self._health(entry, node)
@@ -312,6 +320,7 @@ class AgentReads:
     async def _health_by_name(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)
         node = self._agent(req)
+        self._authorizer.check("service", req.name)
         rows = [
             self._health(entry, node)
             for entry in self._reader.on_node(req, node.name)

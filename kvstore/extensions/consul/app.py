@@ -1,8 +1,7 @@
 """Routing and common request validation for the Consul HTTP API.
 
 A route is a method and a path under `/v1/`. If the path ends with a slash, the rest of the URL is a
-name, which may itself contain slashes. Writes are authorized as the user identified by the client's
-token.
+name, which may itself contain slashes. Writes are authorized by the client's token (see `acl`).
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from aiohttp import web
 
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.errors import EtcdError
+from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
 from kvstore.extensions.consul.catalog import CatalogEndpoints
 from kvstore.extensions.consul.check_expiry import CheckReaper
@@ -34,6 +34,7 @@ from kvstore.extensions.consul.prepared_queries import QueryEndpoints
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import (
+    DENY_BY_DEFAULT,
     ConsulResult,
     error_response,
     offer_result,
@@ -106,7 +107,12 @@ class Router(HttpApi):
                 api_error = to_api_error(error)
             case _:
                 return None
-        return error_response(api_error)
+        return self._with_default_policy(error_response(api_error))
+
+    def _with_default_policy(self, response: web.Response) -> web.Response:
+        if self._context.authenticator.enabled:
+            response.headers.update(DENY_BY_DEFAULT)
+        return response
 
     async def _respond(self, request: web.Request) -> web.StreamResponse:
         raw, _, query = request.raw_path.partition("?")
@@ -138,12 +144,17 @@ class Router(HttpApi):
         # The fast path authenticates a write that it starts. As in Consul, the status is public.
         if started_write(request) is None and not path.startswith("status/"):
             await req.authenticate(self._context.authenticator)
+        was_open = not self._context.authenticator.enabled
         try:
             result = await (started_write(request) or handler(req))
         except WrongDatacenterError as redirect:
             return await self._forwarder.forward_to_named(redirect, req)
+        may_repeat = request.method == "GET" and not req.index
+        if was_open and may_repeat and self._context.authenticator.enabled:
+            return await self._respond(request)  # its token was ignored, so lists would be empty
         offer_result(req, result, self._context.registry)
-        return await respond(req, result, has_leader=self._context.registry.has_leader)
+        response = await respond(req, result, has_leader=self._context.registry.has_leader)
+        return self._with_default_policy(response)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""
@@ -239,7 +250,7 @@ def service_groups(
 def key_groups(
     context: ServerContext, app: web.Application, view: ConsulView
 ) -> Sequence[RouteGroup]:
-    """Creates the KV, session and event endpoints and ties their lifetime to the application's."""
+    """Creates the KV, session, event and ACL endpoints, which live as long as the application."""
     node = context.node
     watches, delays, leases = (
         KeyWatches(node, context.authenticator),
@@ -248,6 +259,7 @@ def key_groups(
     )
     store = KeyStore(context, delays)
     session_checks = SessionChecks(context, view, leases)
+    acls = AclEndpoints(context)
 
     async def lifespan(_app: web.Application) -> AsyncIterator[None]:
         delays.start()
@@ -259,6 +271,7 @@ def key_groups(
 
     async def release_blocked_queries(_app: web.Application) -> None:
         watches.stop()
+        acls.change_index.close()
 
     app.cleanup_ctx.append(lifespan)
     app.on_shutdown.append(release_blocked_queries)
@@ -267,4 +280,5 @@ def key_groups(
         SessionEndpoints(context, watches, leases, session_checks),
         TxnEndpoint(context, store, view),
         EventEndpoints(context, watches, leases),
+        acls,
     )

@@ -7,6 +7,10 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.extensions.consul.acl.access import (
+    is_visible,
+    rules_of,
+)
 from kvstore.extensions.consul.body_fields import CATALOG_DEREGISTRATION, CATALOG_REGISTRATION, read
 from kvstore.extensions.consul.catalog_operations import catalog_service
 from kvstore.extensions.consul.check_definitions import CheckRequest, parse_catalog_check
@@ -25,7 +29,7 @@ from kvstore.extensions.consul.filtering import (
 )
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, rows_of
-from kvstore.extensions.consul.model.services import instance_of
+from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
@@ -75,8 +79,20 @@ class CatalogEndpoints:
             found = {}
             async for label, name, tags in time_sliced(self._view.services()):
                 service = ServiceName(DEFAULT_NAMESPACE, label)
-                if not may_read(req.permissions, service):
+                to_user, spellings = may_read(req.permissions, service), self._view.spellings(label)
+                names = [
+                    each
+                    for each in spellings
+                    if is_visible(req.permissions, "service", each, to_user=to_user)
+                ]
+                if not names:
                     continue
+                if names != spellings:
+                    visible = self._reader.visible_instances(req, service)
+                    name, tags = (
+                        names[0],
+                        sorted({tag for each in visible for tag in tags_of(each)}),
+                    )
                 if filtered:
                     rows = await self._rows_of(req, service, predicate)
                     if not rows:
@@ -86,7 +102,10 @@ class CatalogEndpoints:
             return found
 
         return await self._reader.blocking_query(
-            req, SERVICES, build, lambda: EVERYTHING if filtered else (SERVICES,)
+            req,
+            SERVICES,
+            build,
+            lambda: EVERYTHING if filtered or rules_of(req.permissions) else (SERVICES,),
         )
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
@@ -108,7 +127,10 @@ class CatalogEndpoints:
             return await rows_of(found, lambda node: node_row(node, self._datacenter), predicate)
 
         return await self._reader.blocking_query(
-            req, NODES, build, lambda: (NODES,) if req.permissions is None else EVERYTHING
+            req,
+            NODES,
+            build,
+            lambda: (NODES,) if req.permissions is None or req.permissions.rules else EVERYTHING,
         )
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
@@ -138,7 +160,7 @@ class CatalogEndpoints:
         predicate = read_filter(req.text("filter"), SERVICE_FIELDS)
         node = self._view.node(req.name)
         entries = self._reader.on_node(req, req.name)
-        if node is None or (req.permissions is not None and not entries):
+        if node is None or not self._reader.is_node_visible(req, req.name):
             return None
         return node_row(node, self._datacenter), await rows_of(entries, node_service, predicate)
 
@@ -181,7 +203,8 @@ class CatalogEndpoints:
         name, address = body["Node"], body.get("Address", "")
         service_id = service["ID"] if service is not None else None
         node = self._view.node(name)
-        if not (body.get("SkipNodeUpdate") and node is not None):
+        writes_node = self._authorize(body, node, requested, checks)
+        if writes_node or node is None:
             if not address:
                 raise _server_error("Must provide address if SkipNodeUpdate is not set")
             node = ConsulNode(
@@ -211,6 +234,36 @@ class CatalogEndpoints:
             for check in own:
                 if not has_result(stored, check):
                     await self._store_result(name, check)
+
+    def _authorize(
+        self,
+        body: dict[str, Any],
+        node: ConsulNode | None,
+        requested: Instance | None,
+        checks: Sequence[tuple[str, CheckRequest]],
+    ) -> bool:
+        """Checks all parts of a registration against an ACL token before any is written. Returns
+        whether to write the node, which a token may repeat unchanged without permission."""
+        name, authorizer = body["Node"], self._registrar.authorizer
+        writes_node = node is None or not body.get("SkipNodeUpdate")
+        if authorizer.rules is None:
+            return writes_node
+        if writes_node and node is not None and not authorizer.allows("node", name):
+            row = node_row(node, self._datacenter)
+            writes_node = any(
+                (body.get(field) or None) != (row[field.removeprefix("Node")] or None)
+                for field in ("ID", "Address", "NodeMeta", "TaggedAddresses")
+            )
+        if writes_node:
+            authorizer.require("node", name)
+        if requested is not None:
+            self._registrar.require_registration(requested)
+        for owner, _ in checks:
+            if not owner:
+                authorizer.require("node", name)
+            elif (entry := self._view.find(name, owner)) is not None:
+                self._registrar.require_write(entry.valid_instance)
+        return writes_node
 
     def _check_datacenter(self, body: dict[str, Any]) -> None:
         datacenter = body.get("Datacenter") or self._datacenter
@@ -254,14 +307,18 @@ class CatalogEndpoints:
         node = body.get("Node", "")
         if not node:
             raise _server_error("Must provide node")
+        found = True
         if body.get("AntiEntropy") and not body.get("CheckID"):
             await self._registrar.deregister_for_agent(node, body.get("ServiceID", ""))
         elif body.get("ServiceID"):
-            await self._registrar.deregister(node, body["ServiceID"])
+            found = await self._registrar.deregister(node, body["ServiceID"], or_node=True)
         elif body.get("CheckID"):
-            await self._registrar.remove_check(node, body["CheckID"])
+            found = await self._registrar.remove_check(node, body["CheckID"], or_node=True)
         else:
             await self._registrar.deregister_node(node)
+        if not found and not self._registrar.authorizer.allows("node", node):
+            kind = "Service" if body.get("ServiceID") else "Check"
+            raise _server_error(f"Unknown {kind.lower()} ID '{body[kind + 'ID']}'")
         return _TRUE
 
 

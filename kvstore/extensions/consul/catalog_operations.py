@@ -149,6 +149,19 @@ class PendingCatalog:
 
     # ---- reading pending state -----------------------------------------------------------
 
+    def owners(self, op: ObjectOperation) -> list[Instance | None]:
+        """Returns the existing services that an operation reads or changes. None is its node."""
+        if op.kind == "Node":
+            return [None]
+        if op.kind == "Service":
+            return list(filter(None, [self._service(op.node, op.id)]))
+        owners: list[Instance | None] = list(filter(None, [self._with_check(op.node, op.id)]))
+        if (node := self._node(op.node)) is not None and node.check(op.id) is not None:
+            owners.append(None)
+        if op.verb != READING or not owners:
+            owners.append(self._service(op.node, op.fields.get("ServiceID", "")))
+        return owners
+
     def _node(self, name: str) -> ConsulNode | None:
         """Returns a node. A node without a stored record exists as long as it has a service."""
         self._permit(node_key(name), False)

@@ -14,14 +14,19 @@ from urllib.parse import urlsplit
 
 from kvstore import __version__
 from kvstore.errors import EtcdError, detach
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+    is_visible,
+)
 from kvstore.extensions.consul.nodes import node_id
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import DENIED, ConsulResult
+from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.grpc.member_barrier import APPLIED_METHOD
 from kvstore.frontends.grpc.raft_position import RaftPosition, fetch_position
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.times import rfc3339
+from kvstore.store.statemachine.auth.acl import Access
 
 CONSUL_VERSION: Final = "1.22.0"
 """The Consul version whose API is emulated."""
@@ -84,8 +89,6 @@ class ClusterEndpoints:
             ("GET", "coordinate/nodes"): self._empty_list,
             ("GET", "coordinate/datacenters"): self._empty_list,
             ("GET", "config/"): self._config,
-            ("GET", "acl/"): self._acl,
-            ("PUT", "acl/"): self._acl,
         }
 
     async def _leader(self, _req: ConsulRequest) -> ConsulResult:
@@ -108,9 +111,9 @@ class ClusterEndpoints:
         )
 
     async def _members(self, req: ConsulRequest) -> ConsulResult:
-        if req.permissions is not None:
-            return ConsulResult([])
-        return ConsulResult([self._member(each) for each in await servers_of(self._context)])
+        servers = await servers_of(self._context)
+        visible = [each for each in servers if is_visible(req.permissions, "node", each.name)]
+        return ConsulResult([self._member(each) for each in visible])
 
     def _member(self, server: Server) -> dict[str, Any]:
         return {
@@ -140,10 +143,9 @@ class ClusterEndpoints:
         }
 
     async def _self(self, req: ConsulRequest) -> ConsulResult:
-        if req.permissions is not None:
-            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
         datacenter = self._context.datacenter
         agent = agent_of(req, self._context)
+        Authorizer(self._context).require_privileged("agent", agent, Access.READ)
         own = [each for each in await servers_of(self._context) if each.id == self._node.member_id]
         return ConsulResult(
             {
@@ -166,9 +168,8 @@ class ClusterEndpoints:
             }
         )
 
-    async def _raft(self, req: ConsulRequest) -> ConsulResult:
-        if req.permissions is not None:
-            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+    async def _raft(self, _req: ConsulRequest) -> ConsulResult:
+        Authorizer(self._context).require_privileged("operator", "", Access.READ)
         servers = [
             {
                 "ID": node_id(each.name),
@@ -194,12 +195,6 @@ class ClusterEndpoints:
             raise ApiError(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
         return ConsulResult([], index=1)
 
-    async def _acl(self, _req: ConsulRequest) -> ConsulResult:
-        raise ApiError(
-            HTTPStatus.UNAUTHORIZED,
-            "ACL support disabled: manage users and tokens with `kvstore user` and `auth`",
-        )
-
 
 # ---- autopilot ----------------------------------------------------------------------------------
 # Handler for `/v1/operator/autopilot/health`, which polls every member for its Raft state.
@@ -221,9 +216,8 @@ class AutopilotEndpoints:
         """Each member's health, and the Unix time in ms at which it was first reported."""
         self.routes = {("GET", "operator/autopilot/health"): self._health}
 
-    async def _health(self, req: ConsulRequest) -> ConsulResult:
-        if req.permissions is not None:
-            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+    async def _health(self, _req: ConsulRequest) -> ConsulResult:
+        Authorizer(self._context).require_privileged("operator", "", Access.READ)
         servers = await servers_of(self._context)
         # Poll the leader first, so that writes during the poll do not count as lag.
         leader_id = self._node.leader_id

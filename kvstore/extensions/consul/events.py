@@ -18,12 +18,16 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+    is_record_visible,
+)
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
-from kvstore.extensions.consul.storage import Leases, read_ranges, readable, write
+from kvstore.extensions.consul.storage import Leases, read_ranges, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
@@ -40,6 +44,7 @@ class EventEndpoints:
     def __init__(self, context: ServerContext, watches: KeyWatches, leases: Leases) -> None:
         self._node = context.node
         self._authenticator = context.authenticator
+        self._authorizer = Authorizer(context)
         self._watches = watches
         self._leases = leases
         self.routes = {
@@ -49,7 +54,7 @@ class EventEndpoints:
 
     async def fire(self, req: ConsulRequest) -> ConsulResult:
         """Stores a new event and evicts the oldest ones beyond the limit."""
-        req.require_name("name")
+        self._authorizer.require("event", req.require_name("name"))
         payload = await req.body(limits.EVENT_BYTES_MAX)
         revision, (existing,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
         event: dict[str, Any] = {
@@ -73,23 +78,28 @@ class EventEndpoints:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + req.wait_s
         while True:
-            build = partial(self._read, req)
+            build, permissions = partial(self._read, req), req.permissions
             revision, result = await self._watches.shared_result(req, _ALL_EVENTS, build)
             left_s = deadline - loop.time()
             if result.index != req.index or left_s <= 0:
                 return result
             changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s)
             await req.authenticate(self._authenticator)
-            if not changed:
+            if not changed and req.permissions is permissions:
                 return result
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:
         name = req.text("name")
         revision, (result,) = await read_ranges(self._node, [_oldest_first()])
         events = []
-        async for kv in time_sliced(readable(self._authenticator.permissions(), result.kvs)):
+        permissions = self._authenticator.permissions()
+        async for kv in time_sliced(result.kvs):
             event = _parse_event(kv.value)
-            if event and name in ("", event["Name"]):
+            if (
+                event
+                and name in ("", event["Name"])
+                and is_record_visible(permissions, "event", str(event["Name"]), kv.key)
+            ):
                 events.append({**event, "LTime": kv.create_revision})
         index = _index_of(events[-1]["ID"]) if events else 1
         return revision, ConsulResult(

@@ -70,7 +70,7 @@ class HealthEndpoints:
         """Returns all checks on a node that the client may read."""
         node = self._view.node(name)
         entries = self._reader.on_node(req, name)
-        if node is None or (req.permissions is not None and not entries):
+        if node is None or not self._reader.is_node_visible(req, name):
             return []
         rows = node_checks(node)
         for entry in entries:

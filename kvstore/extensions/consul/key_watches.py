@@ -21,6 +21,9 @@ from typing import Any, Final
 
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    rules_of,
+)
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
@@ -112,7 +115,10 @@ class KeyWatches:
         """Shares one response among identical blocking requests where that is safe. A non-blocking
         request always gets a fresh response, because the client must see its own writes."""
         scope = self._scopes.get(tuple(ranges)) if req.index else None
-        if scope is None or req.has("consistent") or self._authenticator.permissions() is not None:
+        if scope is None or req.has("consistent"):
+            return await build()
+        permissions = self._authenticator.permissions()
+        if (rules := rules_of(permissions)) is None and permissions is not None:
             return await build()
         query = {
             name: value
@@ -120,7 +126,7 @@ class KeyWatches:
             if name not in _NON_CACHE_KEY_PARAMS
         }
         auth = self._node.users.state
-        cache_key = (auth, scope.changed, req.request.path, tuple(sorted(query.items())))
+        cache_key = (auth, rules, scope.changed, req.request.path, tuple(sorted(query.items())))
         task = scope.responses.get(cache_key)
         if task is None:
             task = scope.responses[cache_key] = asyncio.create_task(build())

@@ -8,7 +8,7 @@ lagging member never wrongly returns "false".
 Lock delays and the set of services on a node cannot be expressed as conditions. Lock acquisitions
 and catalog operations therefore always start with a linearizable read.
 
-Clients need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
+Users need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
 omit keys that the client may not read.
 """
 
@@ -21,6 +21,9 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+)
 from kvstore.extensions.consul.kv_operations import (
     READING,
     TREES,
@@ -66,6 +69,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.write_path import ConflictError
+from kvstore.store.statemachine.auth.acl import Access
 
 ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""
@@ -114,6 +118,7 @@ class KeyStore:
         self._node = context.node
         self._writes = context.registry.writes
         self._authenticator = context.authenticator
+        self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
         self._delays = delays
         self._bytes_in_use = 0
@@ -131,12 +136,23 @@ class KeyStore:
     def permit(self, key: bytes, *, tree: bool = False, writing: bool = False) -> None:
         """Raises unless the client may read the key or prefix and, with `writing`, write it."""
         users = self._node.users
-        if users.state.enabled:
+        if self._authorizer.rules is not None:
+            if writing:
+                self._authorizer.require("key", key, Access.WRITE_PREFIX if tree else Access.WRITE)
+            else:
+                self._authorizer.check("key", key)
+        elif users.state.enabled:
             start = self._prefix + key
             end = prefix_end(start) if tree else b""
             users.permit_range(PRINCIPAL.get(), start, end)
             if writing:
                 users.permit_writing(PRINCIPAL.get(), start, end)
+
+    def _readable(self, kvs: Sequence[Any]) -> Sequence[Any]:
+        if (rules := self._authorizer.rules) is None:
+            return readable(self._authenticator.permissions(), kvs)
+        cut = len(self._prefix)
+        return [kv for kv in kvs if rules.allows("key", kv.key[cut:], Access.READ)]
 
     @contextmanager
     def read_budget(self) -> Iterator[ChargeBytes]:
@@ -178,9 +194,7 @@ class KeyStore:
         start = self._prefix + prefix
         async for at, kvs in self._pages(start, charge, stale=stale, keys_only=True):
             revision = at
-            entries += [
-                ConsulEntry(kv.key[cut:]) for kv in readable(self._authenticator.permissions(), kvs)
-            ]
+            entries += [ConsulEntry(kv.key[cut:]) for kv in self._readable(kvs)]
         return ReadResult(revision, entries)
 
     async def _tree(
@@ -198,7 +212,7 @@ class KeyStore:
             if notes is None:
                 notes = await self._read_auxiliary(NOTES, prefix, charge, at)
                 locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
-            for kv in readable(self._authenticator.permissions(), kvs):
+            for kv in self._readable(kvs):
                 key = kv.key[cut:]
                 found[key] = assemble_entry(key, _pair(kv), notes.get(key), locks.get(key))
         return at, found
@@ -259,6 +273,13 @@ class KeyStore:
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
             outcome = pending.run(operations)
+            if (rules := self._authorizer.rules) is not None:
+                visible = [
+                    each
+                    for each in outcome.results
+                    if rules.allows("key", each[1].key, Access.READ)
+                ]
+                outcome = outcome._replace(results=visible)
             if denied:
                 outcome = KvOutcome([], denied)
             extra_request = (
@@ -303,9 +324,13 @@ class KeyStore:
 
     def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
         denied: list[tuple[int, PreconditionError]] = []
+        has_rules = self._authorizer.rules is not None
         for position, each in enumerate(operations):
+            if has_rules and each.verb.startswith("get"):
+                continue  # Consul filters the results instead
+            writing = each.verb not in READING or (has_rules and each.verb == "check-not-exists")
             try:
-                self.permit(each.key, tree=each.verb in TREES, writing=each.verb not in READING)
+                self.permit(each.key, tree=each.verb in TREES, writing=writing)
             except EtcdError as error:
                 denied.append((position, DeniedError(to_api_error(error).text)))
         return denied

@@ -89,6 +89,18 @@ EVENT_TTL_S: Final = 3600
 EVENT_BYTES_MAX: Final = 64 * 1024
 """Maximum size of an event payload."""
 
+ACL_RECORDS_MAX: Final = 100_000
+"""Maximum number of tokens, roles and policies together. Every member holds them in memory."""
+ACL_RULES_BYTES_MAX: Final = 256 * 1024
+ACL_TOKEN_TTLS_MS: Final = range(60_000, 86_400_001)
+ACL_WRITE_ATTEMPTS: Final = 50
+"""Of concurrent writes to one record, one succeeds in each attempt."""
+ACL_SWEEP_MS: Final = 60_000
+ACL_SWEEP_RECORDS: Final = 100
+"""How often a write also looks for expired tokens, and how many it removes."""
+ACL_QUESTIONS_MAX: Final = 10_000
+"""Maximum number of permissions in one query."""
+
 # Unused, and retained for backward compatibility.
 CHANGE_ATTEMPTS: Final = 10
 NODE_ATTEMPTS: Final = 6

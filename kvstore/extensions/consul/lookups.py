@@ -12,6 +12,12 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    is_instance_visible,
+    is_service_visible,
+    is_visible,
+    rules_of,
+)
 from kvstore.extensions.consul.change_index import Topic
 from kvstore.extensions.consul.filtering import Predicate
 from kvstore.extensions.consul.model.services import service_id_of
@@ -38,7 +44,7 @@ from kvstore.extensions.consul.view import (
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
-from kvstore.model.instances import node_of
+from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read
@@ -140,7 +146,8 @@ class ServiceReader:
         As in Consul, they are ordered by node and then by ID, ignoring case.
         """
         catalog_service = self._catalog.service(service)
-        if catalog_service is None or not may_read(req.permissions, service):
+        rules = rules_of(req.permissions)
+        if catalog_service is None or not (rules or may_read(req.permissions, service)):
             return []
         required = frozenset(tag.lower() for tag in tags)
         node_meta = _node_meta(req)
@@ -149,7 +156,7 @@ class ServiceReader:
             if entry.instance is None or not has_tags(entry.instance, required):
                 continue
             node = self.node_of(entry)
-            if has_meta(node, node_meta):
+            if has_meta(node, node_meta) and is_instance_visible(rules, entry.instance):
                 chosen.append((order_of(entry.instance, node), (entry, node)))
         chosen.sort(key=itemgetter(0))
         return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)
@@ -173,14 +180,28 @@ class ServiceReader:
             node = self.view.node(name)
             if node is None or not has_meta(node, node_meta):
                 continue
-            if req.permissions is None or self.on_node(req, name):
+            if self.is_node_visible(req, name):
                 found.append(node)
         return self.near_first(req, found, lambda node: node.name)
+
+    def is_node_visible(self, req: ConsulRequest, name: str) -> bool:
+        """A user may read the nodes that have a service which the user may read."""
+        if req.permissions is None or req.permissions.rules is not None:
+            return is_visible(req.permissions, "node", name)
+        return any(may_read(req.permissions, each.name.of) for each in self.view.on_node(name))
+
+    def visible_instances(self, req: ConsulRequest, service: ServiceName) -> list[Instance]:
+        """Returns a service's instances whose names the client may read, on any node."""
+        found = self._catalog.service(service)
+        instances = [each.instance for each in found.entries.values()] if found else []
+        return [each for each in instances if each and is_service_visible(req.permissions, each)]
 
     def on_node(self, req: ConsulRequest, name: str) -> list[CatalogEntry]:
         """Returns the services of a node that the client may read, ordered by ID."""
         entries = sorted(self.view.on_node(name), key=_service_order)
-        return [entry for entry in entries if may_read(req.permissions, entry.name.of)]
+        return [
+            each for each in entries if is_service_visible(req.permissions, each.valid_instance)
+        ]
 
     # ---- responses -----------------------------------------------------------------------
 
@@ -217,7 +238,7 @@ class ServiceReader:
         query = req.request.query
         key = (
             req.request.path,
-            req.permissions,
+            rules_of(req.permissions) or req.permissions,
             self._near(req),
             *((name, text) for name, text in query.items() if name not in _NON_CACHE_KEY_PARAMS),
         )
@@ -279,7 +300,9 @@ class ServiceReader:
         )
         topic = topic_of(endpoint, service.service)
         index = await self._wait(req, topic)
-        if not may_read(req.permissions, service):
+        if (rules := rules_of(req.permissions)) is not None:
+            query = query._replace(rules=rules)
+        elif not may_read(req.permissions, service):
             empty = SharedBody(json_list((), pretty=query.pretty))
             return self._result(req, topic, index, empty, lambda: True)
         body = self._cache.get(query) or await self._render(query, predicate)

@@ -16,11 +16,14 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+)
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.lookups import ServiceReader, routable_rows
 from kvstore.extensions.consul.model import prepared_queries as model
-from kvstore.extensions.consul.model.keys import lease_of
+from kvstore.extensions.consul.model.keys import SESSIONS, lease_of
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
@@ -34,7 +37,7 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import ConsulResult, bytes_of
+from kvstore.extensions.consul.response import DENIED, ConsulResult, bytes_of
 from kvstore.extensions.consul.rows import health_row
 from kvstore.extensions.consul.storage import read_ranges, readable, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
@@ -45,6 +48,7 @@ from kvstore.model.foreign_names import label_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.write_path import ConflictError
+from kvstore.store.statemachine.auth.acl import Access
 
 __all__ = ("QueryEndpoints", "Query", "find_query", "render_template", "read_query", "stored_query")
 
@@ -59,6 +63,7 @@ class QueryEndpoints:
         self._context = context
         self._node = context.node
         self._authenticator = context.authenticator
+        self._authorizer = Authorizer(context)
         self._datacenter = context.datacenter
         self._reader = reader
         self.routes = {
@@ -90,6 +95,8 @@ class QueryEndpoints:
         """Removes a query."""
         _check_id(req.name)
         _, queries = await self._read()
+        if self._authorizer.rules is not None:
+            self._require_write(_check_exists(req.name, queries))
         deletion = delete_op(QUERIES + bytes_of(req.name))
         await write(self._node, TxnRequest(success=[deletion]))
         # Reported after the write, so that only an authorized client learns whether it existed.
@@ -98,15 +105,16 @@ class QueryEndpoints:
 
     async def _store(self, query: Query, *, is_new: bool) -> None:
         """Stores a query unless its name is already taken."""
+        self._require_write(query)
         lease = lease_of(query["Session"])
         put = put_op(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
 
         async def attempt() -> None:
             revision, queries = await self._read()
             if not is_new:
-                _check_exists(query["ID"], queries)
+                self._require_write(_check_exists(query["ID"], queries))
             _check_name(query, queries)
-            if query["Session"] and lease not in self._node.machine.leases:
+            if query["Session"] and not await self._is_session(query["Session"]):
                 raise _failed(f"invalid session {json.dumps(query['Session'])}")
             unchanged = unchanged_since(revision, QUERIES, QUERIES_END)
             if not await write(self._node, TxnRequest(compare=[unchanged], success=[put])):
@@ -114,10 +122,30 @@ class QueryEndpoints:
 
         await self._context.registry.writes.run((QUERIES,), attempt)
 
+    async def _is_session(self, id_: str) -> bool:
+        request = RangeRequest(key=SESSIONS + bytes_of(id_.lower()), keys_only=True)
+        _, (result,) = await read_ranges(self._node, [request], stale=True)
+        return bool(result.kvs)
+
+    def _require_write(self, query: Query) -> None:
+        """No rule covers a query without a name. It needs only the permission to execute it."""
+        if _is_named(query):
+            self._authorizer.require("query", query["Name"])
+        else:
+            self._authorizer.require("service", query["Service"]["Service"], Access.READ)
+
+    def _is_listed(self, query: Query) -> bool:
+        """Returns whether an ACL token may see a query without knowing its ID."""
+        allows = self._authorizer.allows
+        return allows("acl", "") or (
+            _is_named(query) and allows("query", query["Name"], Access.READ)
+        )
+
     async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
-        """Returns all queries, or with `only_readable` those that the client may read."""
+        """Returns all queries, or with `only_readable` those whose keys a user may read."""
         range_request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
         revision, (result,) = await read_ranges(self._node, [range_request])
+        only_readable &= self._authorizer.rules is None
         found = (
             readable(self._authenticator.permissions(), result.kvs) if only_readable else result.kvs
         )
@@ -134,6 +162,8 @@ class QueryEndpoints:
         revision, queries = await self._read(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
+                if _is_named(query) and not self._is_listed(query):
+                    self._authorizer.check("query", query["Name"])
                 return revision, query
         raise _not_found()
 
@@ -142,7 +172,7 @@ class QueryEndpoints:
     async def all(self, _req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
         revision, queries = await self._read(only_readable=True)
-        return ConsulResult(queries, revision)
+        return ConsulResult(list(filter(self._is_listed, queries)), revision)
 
     async def one(self, req: ConsulRequest) -> ConsulResult:
         """Gets, executes or explains one query, depending on the path."""
@@ -177,6 +207,8 @@ class QueryEndpoints:
         return ConsulResult(fields, revision)
 
     async def _explain(self, _req: ConsulRequest, query: Query) -> dict[str, Any]:
+        if not self._is_listed(query):
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
         return {"Query": query}
 
     async def _execute(self, req: ConsulRequest, query: Query) -> dict[str, Any]:
@@ -276,9 +308,15 @@ def _validated_query(body: Mapping[str, Any]) -> Query:
     return query
 
 
-def _check_exists(id_: str, queries: list[Query]) -> None:
-    if all(each["ID"] != id_ for each in queries):
-        raise _error(f"Cannot modify non-existent prepared query: '{id_}'")
+def _check_exists(id_: str, queries: list[Query]) -> Query:
+    for each in queries:
+        if each["ID"] == id_:
+            return each
+    raise _error(f"Cannot modify non-existent prepared query: '{id_}'")
+
+
+def _is_named(query: Query) -> bool:
+    return bool(query["Name"] or query["Template"]["Type"])
 
 
 def _check_name(query: Query, queries: list[Query]) -> None:

@@ -13,11 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from contextvars import copy_context
 from functools import partial, reduce
 from typing import TypeAlias, TypeVar
 
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+)
 from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest
 from kvstore.extensions.consul.check_states import (
     SERVICE_MAINTENANCE,
@@ -33,7 +37,11 @@ from kvstore.extensions.consul.check_states import (
     with_maintenance,
     without_check,
 )
-from kvstore.extensions.consul.model.services import service_id_of, with_overridden_tags
+from kvstore.extensions.consul.model.services import (
+    service_id_of,
+    service_name_of,
+    with_overridden_tags,
+)
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.nodes import MAINTENANCE, ConsulNode
@@ -63,6 +71,7 @@ class Registrar:
         self._writes = context.registry.writes
         self._view = view
         self._keys: NodeKeys = view.keys
+        self.authorizer = Authorizer(context)
 
     def keeping_alive(
         self, node: str, service_ids: Collection[str], check_ids: Collection[str] = ()
@@ -75,9 +84,57 @@ class Registrar:
             if entry is not None and entry.owned:
                 checks = definitions_of(entry.valid_instance)
                 leases += entry.lease, *(self._keys.lease_of(node, each.id) for each in checks)
-        return (
-            self._registry.keeping_alive(leases, (), PRINCIPAL.get()) if leases else nullcontext()
-        )
+        if not leases:
+            return nullcontext()
+        principal = PRINCIPAL.get()
+        if self.authorizer.rules is not None:
+            entries = filter(None, (self._view.find(node, each) for each in service_ids))
+            owners: list[_Owner] = [each.valid_instance for each in entries]
+            for check_id in check_ids:
+                owners += self._owners_of(node, check_id)
+            if not all(map(self._may_write, owners)):
+                return nullcontext()
+            context = copy_context()  # these needs must not authorize the request's writes
+            for owner in owners:
+                context.run(self.require_write, owner)
+            principal = context[PRINCIPAL]
+        return self._registry.keeping_alive(leases, (), principal)
+
+    # ---- permissions ---------------------------------------------------------------------
+
+    def require_write(self, owner: _Owner, *, or_node: bool = False) -> None:
+        """Raises if an ACL token may not change a node or service. With `or_node`, permission on a
+        service's node suffices, as it does for removals from Consul's catalog."""
+        if isinstance(owner, ConsulNode):
+            self.authorizer.require("node", owner.name)
+        elif or_node and self.authorizer.allows("node", node_of(owner)):
+            self.authorizer.require("node", node_of(owner))
+        else:
+            self.authorizer.require("service", service_name_of(owner))
+
+    def require_registration(self, requested: Instance) -> None:
+        """Like `require_write`, for a service and the one that it would replace."""
+        if self.authorizer.rules is not None:
+            self.authorizer.require_registration(requested, self._view.spellings(requested.service))
+            if (entry := self._view.find(node_of(requested), service_id_of(requested))) is not None:
+                self.require_write(entry.valid_instance)
+
+    def require_check(self, node: str, check_id: str) -> None:
+        """Like `require_write`, for the current owner of a check ID, if any."""
+        if self.authorizer.rules is not None and (owner := self._owner_of(node, check_id)):
+            self.require_write(owner)
+
+    def _may_write(self, owner: _Owner) -> bool:
+        key = node_key(owner.name) if isinstance(owner, ConsulNode) else instance_key(owner.name)
+        try:
+            if self.authorizer.rules is None:
+                permit_key(self._member, key)
+            else:
+                copy_context().run(self.require_write, owner)
+        except EtcdError as error:
+            detach(error)
+            return False
+        return True
 
     # ---- lookup --------------------------------------------------------------------------
 
@@ -96,16 +153,18 @@ class Registrar:
     def _owner_of(self, node: str, check_id: str) -> _Owner | None:
         """Returns the node or service that owns a check, or None. If the check has copies, prefers
         one that the client may write."""
-        owners: dict[bytes, _Owner] = {}
+        owners = self._owners_of(node, check_id)
+        return max(owners, key=self._may_write) if len(owners) > 1 else next(iter(owners), None)
+
+    def _owners_of(self, node: str, check_id: str) -> list[_Owner]:
+        owners: list[_Owner] = []
         stored_node = self._keys.nodes.get(node)
         if stored_node is not None and stored_node.check(check_id) is not None:
-            owners[node_key(node)] = stored_node
-        for entry in reversed(self._view.check_owners(node, check_id)):
-            if _defines(entry.valid_instance, check_id):
-                owners[instance_key(entry.name)] = entry.valid_instance
-        if len(owners) > 1:
-            return owners[max(owners, key=self._may_write)]
-        return next(iter(owners.values()), None)
+            owners.append(stored_node)
+        services = (
+            each.valid_instance for each in reversed(self._view.check_owners(node, check_id))
+        )
+        return [*owners, *(each for each in services if _defines(each, check_id))]
 
     # ---- services --------------------------------------------------------------------------
 
@@ -169,6 +228,7 @@ class Registrar:
         async def attempt() -> tuple[Instance | None, Instance, Sequence[CheckRequest], bool]:
             await self._view.settle()
             entry = self._view.find(node, service_id)
+            self.require_registration(requested)
             if term and entry is not None:
                 raise TERM_ENDED  # there may be nothing to write, which would not confirm the term
             before = entry.instance if entry is not None else None
@@ -266,13 +326,14 @@ class Registrar:
             if each.ttl_s and each.id not in left:
                 await self._keys.revoke_check(node_of(before), each.id)
 
-    async def deregister(self, node: str, service_id: str) -> bool:
-        """Deregisters a service. Returns False if it does not exist."""
+    async def deregister(self, node: str, service_id: str, *, or_node: bool = False) -> bool:
+        """Deregisters a service. Returns False if it does not exist. See `require_write`."""
 
         async def attempt() -> bool:
             entry = await self.find(node, service_id)
             if entry is None:
                 return False
+            self.require_write(entry.valid_instance, or_node=or_node)
             if (last := (await self._registry.deregister(entry.name)).last) is None:
                 raise ConflictError  # it may just have been renamed through another member
             await self._revoke_checks(last.instance)
@@ -291,11 +352,12 @@ class Registrar:
         the node only because their address equals its name."""
         await self.catch_up()
         if not service_id:
+            self.authorizer.require("node", node)
             permit_key(self._member, node_key(node))
         for entry in self._view.on_node(node):
             id_ = service_id_of(entry.valid_instance)
             if service_id in ("", id_) and is_consul_registration(entry.instance):
-                await self.deregister(node, id_)
+                await self.deregister(node, id_, or_node=True)
         if not service_id:
             await self._remove_node(node)
 
@@ -304,7 +366,10 @@ class Registrar:
         if the service does not exist."""
         await self.catch_up()
         entry = self._view.find(node, service_id)
-        return entry is not None and await self._set_maintenance(entry.valid_instance, reason)
+        if entry is None:
+            return False
+        self.require_write(entry.valid_instance)
+        return await self._set_maintenance(entry.valid_instance, reason)
 
     async def _set_maintenance(self, service: Instance, reason: str | None) -> bool:
         stored_node = self._keys.nodes.get(node_of(service))
@@ -385,6 +450,7 @@ class Registrar:
     def _permit_deregistering(self, node: str) -> None:
         """Raises unless the client may remove everything on a node, so that a denied request
         removes nothing."""
+        self.authorizer.require("node", node)
         if node in self._keys.nodes:
             permit_key(self._member, node_key(node))
         for entry in self._view.on_node(node):
@@ -401,6 +467,7 @@ class Registrar:
             return after if after.has_state else None
 
         await self.catch_up()
+        self.authorizer.require("node", node)
         await self.change_node(node, change)
 
     async def change_node(self, name: str, change: ChangeNode) -> ConsulNode | None:
@@ -474,9 +541,11 @@ class Registrar:
         if service_id:
             if (entry := await self.find(node, service_id)) is None:
                 return False
+            self.require_write(entry.valid_instance)
             if await self._rewrite(entry.name, add) is None:
                 raise ConflictError  # it may just have been renamed
         else:
+            self.authorizer.require("node", node)
             definition = check_request.definition
             if definition.ttl_s:
                 await self._keys.report(node, definition.id, definition.ttl_s)
@@ -500,15 +569,7 @@ class Registrar:
         stored_node = self._keys.nodes.get(node)
         if service_id and stored_node is not None and any(map(stored_node.check, check_ids)):
             owners[node_key(node)] = stored_node
-        return [owner for key, owner in owners.items() if self._may_write(key)]
-
-    def _may_write(self, key: bytes) -> bool:
-        try:
-            permit_key(self._member, key)
-        except EtcdError as error:
-            detach(error)
-            return False
-        return True
+        return list(filter(self._may_write, owners.values()))
 
     def _inherit(self, node: str, service_id: str, request: CheckRequest) -> CheckRequest:
         """Returns the request with the check's current result, if it moves from another owner. A
@@ -532,6 +593,7 @@ class Registrar:
         """
         check_ids = {each.definition.id for each in requests}
         for owner in self._other_owners(node, service_id, check_ids):
+            self.require_write(owner)
             last = await self._remove_checks(owner, check_ids, moved=True)
             for request in requests:
                 id_ = request.definition.id
@@ -546,7 +608,7 @@ class Registrar:
                     )
                     await self._writes.run((), carry)
 
-    async def remove_check(self, node: str, check_id: str) -> bool:
+    async def remove_check(self, node: str, check_id: str, *, or_node: bool = False) -> bool:
         """Removes a node or service check. Removing a maintenance check ends maintenance mode.
         Returns False if the check does not exist."""
 
@@ -555,6 +617,7 @@ class Registrar:
             found = self._owner_of(node, check_id)
             if found is None:
                 return False
+            self.require_write(found, or_node=or_node)
             if not _state_of(await self._remove_checks(found, (check_id,), moved=False), check_id):
                 raise ConflictError  # it may just have moved
             return True
@@ -577,6 +640,7 @@ class Registrar:
             and check_id.startswith(SERVICE_MAINTENANCE)
             and in_service_maintenance(entry.valid_instance)
         ):
+            self.require_write(entry.valid_instance, or_node=or_node)
             await self._set_maintenance(entry.valid_instance, None)
             return True
         return False
@@ -625,6 +689,7 @@ class Registrar:
         found = self._owner_of(node, check_id)
         if found is None:
             return False
+        self.require_write(found)
         if isinstance(found, ConsulNode):
             check = found.check(check_id)
             assert check is not None

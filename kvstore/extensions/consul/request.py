@@ -79,7 +79,7 @@ class ConsulRequest:
     async def authenticate(self, authenticator: HttpAuthenticator) -> None:
         """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
         during which the token may have expired."""
-        self.permissions = await authenticator.authenticate(self.request, self.token)
+        self.permissions = await authenticator.authenticate(self.request, self.token, acl=True)
 
     # ---- parameters ------------------------------------------------------------------------
 
@@ -157,9 +157,10 @@ class ConsulRequest:
         If that is `usual`, the HTTP fast path calls `apply` itself for later requests that differ
         only in their body. It must not refer to this request.
         """
+        principal = PRINCIPAL.get()  # before `apply` adds the needs of this body
         result = await apply(await self.object())
         if result is usual:
-            offer_write(self.request, Write(partial(_apply_as, PRINCIPAL.get(), apply), usual))
+            offer_write(self.request, Write(partial(_apply_as, principal, apply), usual))
         return result
 
 

@@ -25,6 +25,8 @@ DENIED: Final = (
     "X-Consul-Token"
 )
 _COMMON_HEADERS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
+DENY_BY_DEFAULT: Final = {"X-Consul-Default-Acl-Policy": "deny"}
+"""Replaces the common header while authentication is enabled."""
 
 
 class SharedBody:

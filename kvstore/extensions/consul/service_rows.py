@@ -10,6 +10,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    is_instance_visible,
+)
 from kvstore.extensions.consul.filtering import Predicate
 from kvstore.extensions.consul.model.services import service_id_of, service_of
 from kvstore.extensions.consul.nodes import ConsulNode
@@ -21,6 +24,7 @@ from kvstore.model.names import ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.response_cache import CacheSection
+from kvstore.store.statemachine.auth.acl import RuleSet
 
 T = TypeVar("T")
 
@@ -43,6 +47,8 @@ class ServiceQuery(NamedTuple):
     passing: bool
     near: str
     pretty: bool
+    rules: RuleSet | None = None
+    """The rules of the client's ACL token."""
 
 
 class _RenderedRow(NamedTuple):
@@ -90,7 +96,11 @@ class ServiceRenderer:
             node = self._view.node_or_default(row.node.name if row else node_of(instance))
             if row is not None and (row.node is node or row.node == node):
                 rows[id_] = row
-            if not (has_tags(instance, query.tags) and has_meta(node, query.node_meta)):
+            if not (
+                has_tags(instance, query.tags)
+                and has_meta(node, query.node_meta)
+                and is_instance_visible(query.rules, instance)
+            ):
                 yield None
                 continue
             if predicate is not None or id_ not in rows:

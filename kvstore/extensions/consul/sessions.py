@@ -10,6 +10,10 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+    is_record_visible,
+)
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import (
@@ -25,13 +29,13 @@ from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, bytes_of
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
-from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, readable, write
+from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NS_MAX: Final = 1 << 63
@@ -56,6 +60,7 @@ class SessionEndpoints:
     ) -> None:
         """Without `checks`, a session that depends on a health check is rejected."""
         self._checks = checks
+        self._authorizer = Authorizer(context)
         self._context = context
         self._node = context.node
         self._watches = watches
@@ -73,6 +78,7 @@ class SessionEndpoints:
         """Grants a lease and attaches a key that describes the session."""
         fields = await _body(req)
         session = read_session(fields, agent_of(req, self._context))
+        self._authorizer.require("session", session.node)
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
         async with self._leases.granted(lease_ttl_s) as lease:
             session = session._replace(id=new_id(lease, secrets.randbits(64)))
@@ -88,7 +94,9 @@ class SessionEndpoints:
     async def destroy(self, req: ConsulRequest) -> ConsulResult:
         """Destroys a session and releases its locks. Idempotent."""
         id_ = req.require_name("session")
-        permit_key(self._node, _key(id_))
+        note_key(_key(id_))
+        if self._authorizer.rules is None:
+            self._node.users.permit_writing(PRINCIPAL.get(), _key(id_))
         if (await self._find(id_)).sessions:
             await self._leases.revoke(lease_of(req.name))
         return ConsulResult(True)
@@ -98,6 +106,8 @@ class SessionEndpoints:
         note_kind(None)
         id_ = req.require_name("session")
         lease = lease_of(id_)
+        if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
+            await self._find(id_, stale=True)
         with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
             found = await self._find(id_)
             renewed = found.sessions and await self._leases.renew(lease)
@@ -129,19 +139,31 @@ class SessionEndpoints:
 
     # ---- store access --------------------------------------------------------------------
 
-    async def _find(self, id_: str) -> _SessionList:
-        return await self._read([(_key(id_), b"")])
+    async def _find(self, id_: str, *, stale: bool = False) -> _SessionList:
+        """Returns a session that the client is about to change, if it exists."""
+        if self._authorizer.rules is None:
+            return await self._read([(_key(id_), b"")])
+        revision, (result,) = await read_ranges(
+            self._node, [RangeRequest(key=_key(id_))], stale=stale
+        )
+        if not result.kvs or (session := Session.read(result.kvs[0].value)) is None:
+            return _SessionList(revision, [])
+        self._authorizer.require("session", session.node)
+        return _SessionList(revision, [session.to_json(result.kvs[0].mod_revision)])
 
     async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
         """Returns the sessions visible to the client, optionally only those of one node."""
         requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
         revision, (result,) = await read_ranges(self._node, requests)
         sessions = []
-        async for kv in time_sliced(
-            readable(self._context.authenticator.permissions(), result.kvs)
-        ):
+        permissions = self._context.authenticator.permissions()
+        async for kv in time_sliced(result.kvs):
             session = Session.read(kv.value)
-            if session is not None and node in ("", session.node):
+            if (
+                session is not None
+                and node in ("", session.node)
+                and is_record_visible(permissions, "session", session.node, kv.key)
+            ):
                 sessions.append(session.to_json(kv.mod_revision))
         return _SessionList(revision, sessions)
 

@@ -12,6 +12,9 @@ from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+)
 from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.request import ConsulRequest
@@ -30,6 +33,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError
+from kvstore.store.statemachine.auth.acl import Access
 
 _LOG = logging.getLogger(__name__)
 
@@ -51,12 +55,8 @@ class SnapshotEndpoints:
             _LOG.warning("shutdown interrupted the restore of a Consul snapshot; restore it again")
             await asyncio.wait([self._applying])
 
-    def _require_root(self) -> None:
-        if self._context.authenticator.permissions() is not None:
-            raise ApiError(
-                HTTPStatus.FORBIDDEN,
-                "Permission denied: snapshots require the token of a user with the root role",
-            )
+    def _require_management(self) -> None:
+        Authorizer(self._context).require_privileged("acl", "", Access.WRITE)
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -73,7 +73,7 @@ class SnapshotEndpoints:
 
     async def _save(self, req: ConsulRequest) -> ConsulResult:
         note_kind(READ)
-        self._require_root()
+        self._require_management()
         with self._exclusive():
             if not req.has("stale"):
                 await self._node.linearize()
@@ -81,7 +81,7 @@ class SnapshotEndpoints:
             records = await self._encoded_records(revision)
             now_ms = self._node.wall_ms()
             archive = await asyncio.to_thread(write_archive, records, revision, term, now_ms)
-        self._require_root()
+        self._require_management()
         return ConsulResult(body=archive, index=revision, content_type="application/x-gzip")
 
     async def _encoded_records(self, revision: int) -> list[bytes]:
@@ -102,7 +102,7 @@ class SnapshotEndpoints:
         return records
 
     async def _restore(self, req: ConsulRequest) -> ConsulResult:
-        self._require_root()
+        self._require_management()
         with self._exclusive():
             restore = Restore(self._context, self._node_keys)
             try:
@@ -110,7 +110,7 @@ class SnapshotEndpoints:
                 await restore.plan(await _parse(archive, self._node.config.max_request_bytes))
             except ValidationError as error:
                 raise ApiError(HTTPStatus.BAD_REQUEST, f"nothing was restored: {error}") from None
-            self._require_root()
+            self._require_management()
             # A client that disconnects must not leave the restore half done.
             self._applying = asyncio.create_task(_apply(restore), name="consul restore")
             failure = await asyncio.shield(self._applying)

@@ -12,15 +12,25 @@ from typing import Any, Final
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl.access import (
+    Authorizer,
+)
 from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
 from kvstore.extensions.consul.catalog_operations import READING as GET
 from kvstore.extensions.consul.catalog_operations import (
     ObjectOperation,
     PendingCatalog,
     ResultBuilder,
+    catalog_service,
 )
-from kvstore.extensions.consul.kv_operations import READING, KvOperation, PreconditionError
+from kvstore.extensions.consul.kv_operations import (
+    READING,
+    InvalidOperationError,
+    KvOperation,
+    PreconditionError,
+)
 from kvstore.extensions.consul.kv_store import DeniedError, KeyStore
+from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, bytes_of, to_api_error
 from kvstore.extensions.consul.view import ConsulView
@@ -28,10 +38,11 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.names import instance_key, node_key
+from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
+from kvstore.store.statemachine.auth.acl import Access
 
 _FAILED: Final = "Failed to parse body"
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
@@ -187,6 +198,7 @@ class CatalogOperations:
     ) -> None:
         """`operations` pairs each operation with its index in the transaction."""
         self._member = context.node
+        self._authorizer = Authorizer(context)
         self._catalog = context.registry.catalog
         self._datacenter = context.datacenter
         self._view = view
@@ -229,18 +241,46 @@ class CatalogOperations:
         self.errors, self.results = [], []
         for position, operation in self._operations:
             try:
+                visible = self._authorize(operation, pending)
                 build_result = pending.run(operation)
             except PreconditionError as error:
                 self.errors.append((position, error))
             else:
-                if build_result is not None:
+                if build_result is not None and visible:
                     self.results.append((position, build_result))
         if self.errors:
             return TxnRequest()
         self._removed_ttl_checks = pending.removed_ttl_checks()
         return pending.request()
 
+    def _authorize(self, op: ObjectOperation, pending: PendingCatalog) -> bool:
+        """Checks an operation against an ACL token. Returns whether its result is visible."""
+        authorizer = self._authorizer
+        if authorizer.rules is None:
+            return True
+        resources = [
+            ("node", op.node) if each is None else ("service", service_name_of(each))
+            for each in pending.owners(op)
+        ]
+        if op.verb == GET:
+            return all(authorizer.allows(*each, Access.READ) for each in resources)
+        name = op.fields.get("Service", "")
+        try:
+            for each in resources or [("service", name)]:
+                authorizer.require(*each)
+            if op.kind == "Service" and name:
+                requested = instance_of(catalog_service(op.fields), op.node)
+                authorizer.require_registration(requested, self._view.spellings(requested.service))
+        except EtcdError as error:
+            raise DeniedError(to_api_error(error).text) from None
+        except ValidationError as error:
+            raise InvalidOperationError(str(error)) from None
+        return True
+
     def _permit(self, key: bytes, writing: bool) -> None:
+        """Checks a key against a user's permissions."""
+        if self._authorizer.rules is not None:
+            return
         users = self._member.users
         try:
             if writing:

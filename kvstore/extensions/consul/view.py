@@ -234,6 +234,11 @@ class ConsulView:
             name = next(iter(service.names)) if len(service.names) == 1 else label
             yield label, name, sorted(service.tags)
 
+    def spellings(self, label: str) -> list[str]:
+        """Returns the names under which a service's instances were registered."""
+        service = self._services.get(label)
+        return list(service.names) if service is not None else []
+
     def node_names(self) -> list[str]:
         """Returns the names of all nodes that have a service or a stored record."""
         return sorted(sorted(self._nodes.keys() | self.keys.nodes.keys()), key=str.lower)

@@ -10,12 +10,12 @@ import json
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.errors import PERMISSION_DENIED, REQUEST_TOO_LARGE, Code, EtcdError
+from kvstore.errors import REQUEST_TOO_LARGE, Code, EtcdError
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
 from kvstore.extensions.consul.model.services import service_name_of, service_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.context import ServerContext
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, SERVICES_PREFIX
 from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.node.users import AuthMethod, Principal, UserPermissions
@@ -60,6 +60,14 @@ def is_service_visible(permissions: UserPermissions | None, instance: Instance) 
     if permissions.rules is None:
         return may_read(permissions, instance.name.of)
     return is_visible(permissions, "service", service_name_of(instance))
+
+
+def is_instance_visible(rules: RuleSet | None, instance: Instance) -> bool:
+    """Returns whether an ACL token, if there is one, may read an instance's service and node."""
+    return rules is None or (
+        rules.allows("service", _encoded(service_name_of(instance)), Access.READ)
+        and rules.allows("node", _encoded(node_of(instance)), Access.READ)
+    )
 
 
 class Authorizer:

@@ -83,7 +83,12 @@ _BUILTINS: Final = {
         _builtin_policy(MANAGEMENT_ID, "global-management", Access.WRITE, "Unlimited access"),
         _builtin_policy(f"{_RESERVED}02", "builtin/global-read-only", Access.READ, "Read access"),
         AclRecord(
-            f"token/{ANONYMOUS_ID}", ANONYMOUS_ALIAS, msgpack.packb(()), (), 0, json.dumps(_ANONYMOUS)
+            f"token/{ANONYMOUS_ID}",
+            ANONYMOUS_ALIAS,
+            msgpack.packb(()),
+            (),
+            0,
+            json.dumps(_ANONYMOUS),
         ),
     )
 }
@@ -299,7 +304,9 @@ class AclStore:
         if builtin is not None:
             text = json.loads(builtin.document)["Rules"]
             if not importing and (document["Rules"] != text or "Datacenters" in document):
-                raise _invalid("Changing the Rules or Datacenters of a built-in policy is not permitted")
+                raise _invalid(
+                    "Changing the Rules or Datacenters of a built-in policy is not permitted"
+                )
             record, document["Rules"] = builtin, text
         return record._replace(alias=_name_alias(kind, name))
 
