@@ -24,8 +24,15 @@ from kvstore.security.tokens import (
     new_letters,
 )
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
-from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, ANONYMOUS_SECRET, alias_of
+from kvstore.store.node.users import (
+    ANONYMOUS_ALIAS,
+    ANONYMOUS_SECRET,
+    AuthMethod,
+    AuthState,
+    Login,
+    Principal,
+    alias_of,
+)
 
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000

@@ -22,10 +22,12 @@ _POLL_INTERVAL_S: Final = 0.005
 class MemberBarrier:
     """Sends barrier requests to the other members and serves theirs."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, serving: bool = True) -> None:
+        """One barrier per member must be `serving`."""
         self._node = node
-        node.register_rpc(APPLIED_METHOD, self._handle_applied)
-        node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
+        if serving:
+            node.register_rpc(APPLIED_METHOD, self._handle_applied)
+            node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not

@@ -28,6 +28,7 @@ from kvstore.store.statemachine import (
     StateView,
     UserPermissions,
 )
+from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, ANONYMOUS_SECRET, alias_of
 from kvstore.store.statemachine.auth.changes import (
     AuthChange,
     apply_change,
@@ -40,6 +41,8 @@ from kvstore.store.statemachine.features import ACL_TOKENS, AUTH
 from kvstore.store.statemachine.limits import SLICE_VALUES
 
 __all__ = (
+    "ANONYMOUS_ALIAS",
+    "ANONYMOUS_SECRET",
     "MEMBER",
     "ROOT",
     "AuthChange",
@@ -52,6 +55,7 @@ __all__ = (
     "User",
     "UserPermissions",
     "Users",
+    "alias_of",
     "is_denied",
     "normalize_hash",
 )

@@ -31,6 +31,7 @@ from kvstore.extensions.consul.acl.rules import (
     service_identity,
 )
 from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
+from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.validation import check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.times import milliseconds, rfc3339
@@ -106,6 +107,7 @@ class AclStore:
         self._node = node
         self._users = node.users
         self._datacenter = datacenter
+        self._members = MemberBarrier(node, serving=False)
         self._swept_ms = 0
 
     # ---- reading ---------------------------------------------------------------------------
@@ -241,6 +243,10 @@ class AclStore:
                 raise
             detach(error)
             return False
+        # A member catches up when it sees an unknown token, but not before it filters a list.
+        key, expected, _ = changes[-1]
+        if expected or key in _BUILTINS:
+            await self._members.catch_up()
         return True
 
     # ---- validation ------------------------------------------------------------------------
