@@ -136,6 +136,7 @@ nav:
           - reference/registry-api.md
           - reference/dns.md
           - reference/consul-api.md
+          - reference/consul-acls.md
           - reference/eureka-api.md
           - reference/zookeeper-api.md
       - Service mesh and gateway:

@@ -20,6 +20,7 @@ from kvstore.base.go_values import (
 )
 from kvstore.cli.options import DURATION
 from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
 from kvstore.extensions.consul.config_files.services import services_of
 from kvstore.frontends.grpc.address import ListenError, _split
@@ -291,6 +292,16 @@ TARGETS = (
         (RejectedError,),
         lambda: [b"5s", b"1m30s", b"300ms", b"0", b"1.5h"],
         _VALUE_WORDS,
+    ),
+    Target(
+        "Consul ACL rules",
+        stateless(lambda data: parse_rules(_text(data))),
+        (ValueError,),
+        lambda: [
+            b'acl = "read" key_prefix "a/" { policy = "list" } key_prefix "" { policy = "deny" }',
+            b'{"service": [{"a": [{"policy": "write", "intentions": "read"}]}], "mesh": "read"}',
+        ],
+        (b"{", b"}", b"[", b"]", b"=", b",", b'"', b"\\ud800", b"null", b"1"),
     ),
     Target(
         "Consul service definitions",

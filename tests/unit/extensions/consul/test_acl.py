@@ -204,14 +204,14 @@ async def test_services(tmp_path):
 @on_loop
 async def test_anonymous_token_and_disabled_authentication(tmp_path):
     async with secured(tmp_path) as root:
-        nobody = with_token(root, "")
+        anonymous = with_token(root, "")
         await root.register("web")
-        assert await nobody.get("catalog/services") == {}
+        assert await anonymous.get("catalog/services") == {}
         await saved(root, f"token/{ANONYMOUS_ID}", Policies=[{"Name": "builtin/global-read-only"}])
-        assert await nobody.get("catalog/services") == {"web": []}
-        assert "anonymous token lacks" in (await nobody.rejected("kv/a"))[1]
+        assert await anonymous.get("catalog/services") == {"web": []}
+        assert "anonymous token lacks" in (await anonymous.rejected("kv/a"))[1]
         await root.users("AuthDisable")
-        await nobody.put("kv/a")
+        await anonymous.put("kv/a")
         assert await status(root, "PUT", "acl/policy", {"Name": "p"}) == 401
 
 
