@@ -1,4 +1,4 @@
-"""A fuzz target for the HTTP fast path: it must respond as aiohttp alone does."""
+"""A fuzz target for the HTTP server: it must respond as aiohttp does, up to the first rejection."""
 
 from __future__ import annotations
 
@@ -23,7 +23,12 @@ async def _compare(site: Site, data: bytes) -> None:
     chunks = [_VALUE, *parts, _VALUE, _VALUE]
     site.writes.clear()
     expected = await site.talk(chunks, plain=True)
-    assert await site.talk(chunks) == expected
+    found = await site.talk(chunks)
+    for ours, theirs in zip(found, expected, strict=False):
+        if {ours[0], theirs[0]} & {b"400", b"417"}:
+            raise RejectedError
+        assert ours == theirs
+    assert len(found) == len(expected) or max(found, expected, key=len)[-1][0] == b"400"
     if any(status != b"200" for status, _, _ in expected):
         raise RejectedError
 

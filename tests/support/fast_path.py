@@ -11,15 +11,15 @@ from typing import Any
 
 from aiohttp import web
 
+from kvstore.errors import EtcdError
+from kvstore.frontends.http.bodies import allow_anonymous, read_body
 from kvstore.frontends.http.cross_origin import host_check
 from kvstore.frontends.http.fast_path import (
     SharedWait,
     exchange_of,
     offer,
-    offer_write,
-    started_write,
 )
-from kvstore.frontends.http.replays import Write
+from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.http.websocket_limits import limited_protocol_factory
 from tests.fuzz.sockets import FakeSocket, settle
@@ -29,7 +29,7 @@ __all__ = ("Site", "get", "put", "responses_in", "serving_site")
 Response = tuple[bytes, list[bytes], bytes]
 """The status, the sorted headers without the date's value, and the body."""
 
-_HEAD = re.compile(rb"HTTP/1\.[01] (\d{3}) [^\r]*\r\n((?:[^\r]+\r\n)*)\r\n")
+_HEAD = re.compile(rb"HTTP/\d\.\d (\d{3}) [^\r]*\r\n((?:[^\r]+\r\n)*)\r\n")
 _STORED = "stored"
 _QUIET = logging.Logger("quiet", logging.CRITICAL)
 
@@ -47,9 +47,20 @@ def responses_in(data: bytes | bytearray) -> list[Response]:
     parts = _HEAD.split(bytes(data))
     assert not parts[0], parts[0]
     return [
-        (status, sorted(re.sub(rb"Date: .* GMT", b"Date", headers).split(b"\r\n")), body)
+        (
+            status,
+            sorted(re.sub(rb"(?<=Date): .* GMT|Server: .*\n", b"", headers).split(b"\r\n")),
+            body,
+        )
         for status, headers, body in zip(parts[1::3], parts[2::3], parts[3::3], strict=True)
     ]
+
+
+async def _body_of(request: web.Request) -> bytes:
+    try:
+        return await read_body(request, 2**20, allow_anonymous)
+    except EtcdError:
+        raise web.HTTPBadRequest from None
 
 
 class Site:
@@ -61,13 +72,15 @@ class Site:
         self.tokens = {"", "good"}
         self.handled = 0
         self.waiting = 0
+        self.barriers: list[asyncio.Future[None]] = []
         self.writes: list[bytes] = []
         self._changed = asyncio.Event()
         self.sockets: list[FakeSocket] = []
-        app = web.Application(middlewares=[host_check(("ok",))])
+        app = new_application(middlewares=[host_check(("ok",))])
         app.router.add_get("/value", self._value)
         app.router.add_put("/value", self._value)
         app.router.add_put("/write", self._write)
+        app.router.add_get("/stream/{rest:.*}", self._stream, allow_head=False)
         app.router.add_get("/socket", self._socket)
         app.router.add_route("*", "/ignore", self._ignore)
         app.router.add_route("*", "/echo", self._echo)
@@ -115,6 +128,22 @@ class Site:
         self._changed.set()
         self._changed = asyncio.Event()
 
+    async def _barrier(self) -> None:
+        self.barriers.append(asyncio.get_running_loop().create_future())
+        await self.barriers[-1]
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        write = await start_stream(request, response)
+        for part in (
+            "",
+            request.path,
+            repr(list(request.query.items())),
+            repr({**request.cookies}),
+        ):
+            await write(part.encode(errors="replace"))
+        return response
+
     async def _release(self, _app: web.Application) -> None:
         self._changed.set()
 
@@ -138,7 +167,11 @@ class Site:
                 self.waiting -= 1
         version = self.version
         if query.get("index") != str(version) and "alone" not in query:
-            offer(request, lambda: self.version == version)
+            offer(
+                request,
+                lambda: self.version == version,
+                self._barrier if "consistent" in query else None,
+            )
         body = f"{version} {token} {request.headers.get('Accept-Encoding')}".encode()
         return web.Response(body=body * (10_000 if "large" in query else 1))
 
@@ -147,12 +180,7 @@ class Site:
         token = request.headers.get("Token", "")
         if token not in self.tokens:
             return web.Response(status=403)
-        if exchange := exchange_of(request):
-            exchange.is_authorized = lambda: token in self.tokens
-        result = await (started_write(request) or self._store(await request.read()))
-        if result is _STORED:
-            offer_write(request, Write(self._store, _STORED))
-        return web.Response(text=result)
+        return web.Response(text=await self._store(await _body_of(request)))
 
     async def _store(self, body: bytes) -> str:
         self.writes.append(body)
@@ -166,7 +194,7 @@ class Site:
         return "unusual" if body == b"unusual" else _STORED
 
     async def _echo(self, request: web.Request) -> web.Response:
-        body = await request.read()
+        body = await _body_of(request)
         await asyncio.sleep(0)
         return web.Response(text=f"{request.method} {body.hex()}")
 

@@ -116,13 +116,8 @@ class AgentWrites:
     # ---- services --------------------------------------------------------------------------
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
-        replace_checks = req.flag("replace-existing-checks")
-        return await req.write(partial(self._register_on, self._node(req), replace_checks), EMPTY)
-
-    async def _register_on(
-        self, node: str, replace_checks: bool, raw: Mapping[str, Any]
-    ) -> ConsulResult:
-        body = read(AGENT_SERVICE, raw)
+        node, replace_checks = self._node(req), req.flag("replace-existing-checks")
+        body = read(AGENT_SERVICE, await req.object())
         name = body.get("Name", "")
         if not name:
             raise ApiError(HTTPStatus.BAD_REQUEST, "Missing service name")

@@ -51,7 +51,7 @@ from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
-from kvstore.frontends.http.fast_path import started_write
+from kvstore.frontends.http.messages import new_application
 from kvstore.model.names import ValidationError
 
 Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
@@ -68,7 +68,7 @@ def make_app(context: ServerContext) -> web.Application:
     hosts = context.hosts
     # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
     checks = [host_check(hosts)] if hosts and "*" not in hosts else []
-    app = web.Application(middlewares=checks)
+    app = new_application(middlewares=checks)
     view = ConsulView(context.node, context.registry.catalog)
     groups = [*service_groups(context, app, view), *key_groups(context, app, view)]
     router = Router(context, groups)
@@ -141,12 +141,12 @@ class Router(HttpApi):
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         req = ConsulRequest(request, name, self._context.authenticator.require_user)
         self._check(req)
-        # The fast path authenticates a write that it starts. As in Consul, the status is public.
-        if started_write(request) is None and not path.startswith("status/"):
+        # As in Consul, the status is public.
+        if not path.startswith("status/"):
             await req.authenticate(self._context.authenticator)
         was_open = not self._context.authenticator.enabled
         try:
-            result = await (started_write(request) or handler(req))
+            result = await handler(req)
         except WrongDatacenterError as redirect:
             return await self._forwarder.forward_to_named(redirect, req)
         may_repeat = request.method == "GET" and not req.index

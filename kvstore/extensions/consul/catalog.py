@@ -58,8 +58,8 @@ class CatalogEndpoints:
         self.routes: Mapping[
             tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
         ] = {
-            ("PUT", "catalog/register"): lambda req: req.write(self._register, _TRUE),
-            ("PUT", "catalog/deregister"): lambda req: req.write(self._deregister, _TRUE),
+            ("PUT", "catalog/register"): self._register,
+            ("PUT", "catalog/deregister"): self._deregister,
             ("GET", "catalog/services"): self._services,
             ("GET", "catalog/service/"): self._service,
             ("GET", "catalog/nodes"): self._nodes,
@@ -166,8 +166,8 @@ class CatalogEndpoints:
 
     # ---- writes --------------------------------------------------------------------------
 
-    async def _register(self, raw: Mapping[str, Any]) -> ConsulResult:
-        body = read(CATALOG_REGISTRATION, raw)
+    async def _register(self, req: ConsulRequest) -> ConsulResult:
+        body = read(CATALOG_REGISTRATION, await req.object())
         name, address = body.get("Node", ""), body.get("Address", "")
         self._check_datacenter(body)
         if not name:
@@ -301,8 +301,8 @@ class CatalogEndpoints:
             node, check.definition.id, check.status, check.output, store_output=True
         )
 
-    async def _deregister(self, raw: Mapping[str, Any]) -> ConsulResult:
-        body = read(CATALOG_DEREGISTRATION, raw)
+    async def _deregister(self, req: ConsulRequest) -> ConsulResult:
+        body = read(CATALOG_DEREGISTRATION, await req.object())
         self._check_datacenter(body)
         node = body.get("Node", "")
         if not node:

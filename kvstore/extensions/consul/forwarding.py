@@ -23,6 +23,7 @@ from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.messages import start_stream
 
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""
@@ -138,12 +139,11 @@ async def _relay_response(request: web.Request, connection: Connection) -> web.S
     if length is not None:
         response.content_length = int(length)
     chunk = await connection.read_chunk()
-    await response.prepare(request)
+    write = await start_stream(request, response)
     try:
         while chunk:
-            await response.write(chunk)
+            await write(chunk)
             chunk = await connection.read_chunk()
-        await response.write_eof()
     except OSError:
         # Abort, so that the client does not treat a truncated body as complete.
         if request.transport is not None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -20,13 +20,9 @@ from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
-from kvstore.frontends.http.fast_path import SharedWait, offer_write
+from kvstore.frontends.http.fast_path import SharedWait
 from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.frontends.http.replays import Write
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.users import Principal, UserPermissions
-
-T = TypeVar("T")
+from kvstore.store.node.users import UserPermissions
 
 _DECODE_FAILED: Final = "Request decode failed"
 _FALSE: Final = ("false", "f", "0")
@@ -150,25 +146,6 @@ class ConsulRequest:
     async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
         return note_body(_as_object(await self.json(error_prefix), error_prefix))
-
-    async def write(self, apply: Callable[[Mapping[str, Any]], Awaitable[T]], usual: T) -> T:
-        """Passes the body's JSON object to `apply`, and returns its result.
-
-        If that is `usual`, the HTTP fast path calls `apply` itself for later requests that differ
-        only in their body. It must not refer to this request.
-        """
-        principal = PRINCIPAL.get()  # before `apply` adds the needs of this body
-        result = await apply(await self.object())
-        if result is usual:
-            offer_write(self.request, Write(partial(_apply_as, principal, apply), usual))
-        return result
-
-
-def _apply_as(
-    principal: Principal | None, apply: Callable[[Mapping[str, Any]], Awaitable[T]], body: bytes
-) -> Awaitable[T]:
-    PRINCIPAL.set(principal)
-    return apply(_as_object(json_of(body), _DECODE_FAILED))
 
 
 def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:

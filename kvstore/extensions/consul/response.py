@@ -18,6 +18,7 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
 from kvstore.frontends.http.authentication import TOKEN_ERRORS
 from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.http.headers import accepts_gzip
+from kvstore.frontends.http.replays import Barrier
 from kvstore.registry.service import RegistryService
 
 DENIED: Final = (
@@ -69,28 +70,21 @@ class ConsulResult:
     is_current: Callable[[], bool] | None = None
     """Returns whether the handler would still return this body and index without waiting. If it
     is set, the HTTP fast path answers identical requests."""
+    barrier: Barrier | None = None
+    """What each of those requests must wait for, if the read is linearizable."""
 
 
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""
 
 
-class _Response(web.Response):
-    """A response that releases its memory once sent. The connection holds on to it until the next
-    request, which may be minutes later."""
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        await super().write_eof(data)
-        self.headers.clear()
-        self.body = None
-
-
 def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
     """Offers the response to the HTTP fast path, unless an identical request would have to wait."""
     is_current, has_leader = result.is_current, registry.has_leader
     would_block = req.index and (result.index or 0) <= req.index
-    if is_current is not None and not would_block and not req.has("consistent"):
-        offer(req.request, lambda: registry.has_leader == has_leader and is_current())
+    if is_current is not None and not would_block:
+        barrier = registry.catalog.catch_up if req.has("consistent") else result.barrier
+        offer(req.request, lambda: registry.has_leader == has_leader and is_current(), barrier)
 
 
 async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool) -> web.Response:
@@ -115,7 +109,7 @@ async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool)
     if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
         body = await shared.zipped()
         headers["Content-Encoding"] = "gzip"
-    return _Response(status=result.status, body=body, headers=headers)
+    return web.Response(status=result.status, body=body, headers=headers)
 
 
 def json_text(value: Any, *, pretty: bool) -> str:

@@ -29,6 +29,7 @@ from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
 from kvstore.frontends.http.fast_path import offer
+from kvstore.frontends.http.messages import new_application
 from kvstore.model.foreign_names import id_of
 from kvstore.model.instances import ValidationError
 from kvstore.model.names import DEFAULT_NAMESPACE
@@ -58,7 +59,7 @@ def make_app(context: ServerContext) -> web.Application:
         await asyncio.wait((initial_load,))
         tracker.close()
 
-    app = web.Application(middlewares=[host_check(context.hosts)])
+    app = new_application(middlewares=[host_check(context.hosts)])
     app.router.add_route("*", "/{path:.*}", router.handle)
     app.cleanup_ctx.append(lifespan)
     return app

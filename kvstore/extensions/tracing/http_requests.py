@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
@@ -24,14 +25,18 @@ _ROUTE: Final = re.compile(
 def tracing_middleware(sampler: Sampler) -> Middleware:
     """Returns a middleware that traces sampled requests, except probes and scrapes."""
 
-    async def trace_request(request: web.Request, handler: Handler) -> web.StreamResponse:
+    def sample(headers: Mapping[str, str]) -> object:
         # Clients of etcd's JSON API send gRPC metadata as headers with a prefix.
-        prefix = "grpc-metadata-" if "grpc-metadata-traceparent" in request.headers else ""
+        return sampler.sample(
+            headers, "grpc-metadata-" if "grpc-metadata-traceparent" in headers else ""
+        )
+
+    async def trace_request(request: web.Request, handler: Handler) -> web.StreamResponse:
         is_probe = request.path.startswith(_PROBES)
         if (exchange := exchange_of(request)) is not None:
             trace = exchange.trace  # the fast path has made the sampling decision
         else:
-            trace = None if is_probe else sampler.sample(request.headers, prefix)
+            trace = None if is_probe else sample(request.headers)
         if is_probe or not isinstance(trace, RequestTrace):
             return await handler(request)
         status: int = HTTPStatus.INTERNAL_SERVER_ERROR
@@ -57,4 +62,4 @@ def tracing_middleware(sampler: Sampler) -> Middleware:
                 attributes["http.response.status_code"] = int(status)
             trace.finish(name, attributes, failed=status >= HTTPStatus.INTERNAL_SERVER_ERROR)
 
-    return TracingMiddleware(trace_request, sampler.sample)
+    return TracingMiddleware(trace_request, sample)

@@ -32,6 +32,7 @@ from kvstore.frontends.grpc.call import BidiMethod
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.messages import WriteChunk, start_stream
 from kvstore.model.names import ServiceName
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
@@ -262,10 +263,8 @@ class EventHandlers:
 
     async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
         response = web.StreamResponse(headers=_HEADERS)
-        await response.prepare(req.request)
-        await _write(
-            req, response, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values())
-        )
+        write = await start_stream(req.request, response)
+        await _write(req, write, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values()))
         authenticator = self._context.authenticator
         while not listener.closed:
             listener.woken.clear()
@@ -285,7 +284,7 @@ class EventHandlers:
             ]
             if parts:
                 listener.written_at = asyncio.get_running_loop().time()
-                await _write(req, response, b"".join(parts))
+                await _write(req, write, b"".join(parts))
             else:
                 await listener.woken.wait()
         return response
@@ -359,12 +358,12 @@ class EventHandlers:
         return f"event: cluster\ndata: {json_text(payload)}\n".encode()
 
 
-async def _write(req: ApiRequest, response: web.StreamResponse, data: bytes) -> None:
+async def _write(req: ApiRequest, write: WriteChunk, data: bytes) -> None:
     """Writes to a client. Aborts the connection and raises ConnectionResetError if the client stops
     reading."""
     try:
         async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
-            await response.write(data)
+            await write(data)
     except TimeoutError:
         if req.request.transport is not None:
             req.request.transport.abort()

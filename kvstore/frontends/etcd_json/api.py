@@ -30,6 +30,7 @@ from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
+from kvstore.frontends.http.messages import start_stream
 from kvstore.security.settings import certificate_user
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
@@ -113,10 +114,11 @@ class EtcdJsonApi(HttpApi):
             text = write(route.response.FromString(result))
             return web.Response(headers=OK_HEADERS, body=text.encode())
         response = web.StreamResponse(headers=OK_HEADERS)
-        await response.prepare(request)
+        write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
             request.transport.source = result
-        await _write(response, chunks(route.response, result))
+        async for part in _yielding(chunks(route.response, result)):
+            await write_chunk(part.encode())
         if isinstance(request.transport, FlowControl):
             request.transport.source = b""
         return response
@@ -138,7 +140,7 @@ class EtcdJsonApi(HttpApi):
             detach(error)
             if lines.response is None:
                 return stream_error_response(error)
-            await lines.response.write(f'{{"error":{error_text(error)}}}\n'.encode())
+            await lines.write(f'{{"error":{error_text(error)}}}\n'.encode())
         return lines.response or web.Response()
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
@@ -204,21 +206,16 @@ class _LineWriter:
     async def send(self, message: bytes) -> None:
         if self.response is None:
             self.response = web.StreamResponse(headers=OK_HEADERS)
-            await self.response.prepare(self._request)
+            self.write = await start_stream(self._request, self.response)
         if len(message) <= limits.CHUNK_BYTES:
             text = write(self._kind.FromString(message))
         else:
             text = await _to_json(self._kind, message)
-        await self.response.write(f'{{"result":{text}}}\n'.encode())
+        await self.write(f'{{"result":{text}}}\n'.encode())
 
 
 def _encoded(kind: type[Message], text: bytes) -> bytes:
     return read(kind, text).SerializeToString()
-
-
-async def _write(response: web.StreamResponse, parts: Iterator[str]) -> None:
-    async for part in _yielding(parts):
-        await response.write(part.encode())
 
 
 async def _to_json(kind: type[Message], message: bytes) -> str:

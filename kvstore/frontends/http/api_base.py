@@ -46,6 +46,8 @@ class HttpApi(ABC):
         """
         auth = self.users.state if self.users and may_retry else None
         try:
+            if (exchange := exchange_of(request)) is not None and exchange.failure is not None:
+                raise exchange.failure
             return await self._respond(request)
         except Exception as error:
             response = self._error_response(request, error)
@@ -58,8 +60,6 @@ class HttpApi(ABC):
                 if response is None:
                     raise
                 return response
-        if (exchange := exchange_of(request)) is not None:
-            exchange.started = None
         note_retry()
         return await self.handle(request, may_retry=False)
 

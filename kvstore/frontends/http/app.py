@@ -24,6 +24,7 @@ from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
 from kvstore.frontends.http.headers import accepted_types
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
+from kvstore.frontends.http.messages import new_application
 from kvstore.store.node.node import Node
 from kvstore.store.node.status import raft_status
 
@@ -54,7 +55,7 @@ def make_app(
     all. `with_version` is False on metrics-only listeners. `extra_routes` holds extra (path,
     handler) pairs, which receive every HTTP method.
     """
-    app = web.Application(middlewares=[host_check(hosts), _fallback])
+    app = new_application(middlewares=[host_check(hosts), _fallback])
     app.on_response_prepare.append(_cross_origin(origins))
     endpoints = _Endpoints(node, metrics, checks)
     routes: list[tuple[str, Handler]] = [
@@ -219,7 +220,7 @@ def make_starting_app(
             status=HTTPStatus.SERVICE_UNAVAILABLE, text=f"[-]started failed: {reason()}\n"
         )
 
-    app = web.Application(middlewares=[host_check(hosts)])
+    app = new_application(middlewares=[host_check(hosts)])
     app.router.add_get("/livez", live)
     app.router.add_get("/livez/{check}", live)
     app.router.add_get("/health", health)

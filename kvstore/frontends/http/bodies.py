@@ -78,13 +78,6 @@ def allow_anonymous() -> None:
     """A no-op authentication check, for endpoints that accept anonymous bodies."""
 
 
-def fail_incomplete_body(request: web.BaseRequest) -> None:
-    """Makes reading the body fail unless all of it has been received."""
-    if not request.content.is_eof():
-        request.content.set_exception(ConnectionResetError())
-        request.content.feed_eof()
-
-
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content

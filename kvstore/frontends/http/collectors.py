@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from kvstore.base.listeners import connection_counts
 from kvstore.base.metrics import Metrics
 from kvstore.errors import DISK_STALLED
-from kvstore.frontends.http.connection import served_by_port
+from kvstore.frontends.http.fast_path import served_by_port
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET
 from kvstore.pb.names import alarm_name
 from kvstore.store.node.node import Node

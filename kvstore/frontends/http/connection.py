@@ -1,419 +1,338 @@
-"""An HTTP connection that serves repeated requests itself and passes all others to aiohttp.
+"""The HTTP/1 protocol of all listeners.
 
-A request is served here only if it arrives in one piece while aiohttp has no unanswered request, so
-responses stay in order. All other bytes go to aiohttp unchanged and without delay; they are only
-scanned for the end of each request. After any request that `HeadParser` finds unusual, aiohttp gets
-the rest of the connection unscanned, so the two parsers cannot disagree about a boundary.
-
-A PUT that has been started here is passed to aiohttp, together with its task, if it has an unusual
-outcome, if more bytes arrive, or if the server stops. It never runs twice.
+A connection serves one request at a time. It responds from the cache (`fast_path`), or runs the
+application's handler in a new task, which is canceled if the client disconnects. Further input
+waits unparsed. A WebSocket handshake passes the connection to aiohttp.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-from collections import Counter
-from typing import Any, Final, NamedTuple
-from weakref import WeakSet
+import logging
+from collections.abc import Callable
+from contextvars import Context
+from http import HTTPStatus
+from typing import Final, NamedTuple, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
+from aiohttp.typedefs import Handler
 
-from kvstore.frontends.http.bodies import fail_incomplete_body
-from kvstore.frontends.http.fast_path import Exchange, Sample, exchange_of
+from kvstore.frontends.http.fast_path import Exchange, FastPath
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
-from kvstore.frontends.http.replays import Replay, ReplayCache, ReplayKey, Write, is_replayable
-from kvstore.frontends.http.request_head import HEAD_BYTES_MAX, HEAD_END, HeadParser, RequestHead
-from kvstore.frontends.http.shared_waits import ParkedQuery, SharedWaits, WaitGroup
-from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
+from kvstore.frontends.http.messages import Channel, Request, send
+from kvstore.frontends.http.replays import Replay, ReplayKey
+from kvstore.frontends.http.request_head import (
+    CHUNKED,
+    HEAD_BYTES_MAX,
+    HEAD_END,
+    LINE_BYTES_MAX,
+    BadRequestError,
+    RequestHead,
+    validate,
+)
+from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
 from kvstore.security.settings import certificate_user
 
+_LOG = logging.getLogger(__name__)
+
 PIPELINED_MAX: Final = 16
-"""Responses written per read from a connection, so that one client cannot block the event loop."""
+"""Responses written per event loop iteration, so that one client cannot block the others."""
+_NO_HEADERS: Final = RequestHead(b"")
+_BAD_REQUEST: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\n"
+    b"Connection: close\r\nContent-Length: %d"
+)
 
 
-class FastPath:
-    """The state that the connections of one server share."""
+class Site(NamedTuple):
+    """What the connections of one server share."""
 
-    def __init__(self, port: str, sample: Sample | None) -> None:
-        """`port` is the listener type used in metrics. `sample` selects the requests to trace."""
-        self.port = port
-        self.sample = sample
-        self.parser = HeadParser()
-        self.replays = ReplayCache()
-        self.waits = SharedWaits()
-        self.writers: set[HttpConnection] = set()
-        """The connections that are running a write."""
-        self.closed = False
-        self.served = 0
-        """The number of responses sent without aiohttp."""
-        _open.add(self)
-
-    async def record(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Records an offered response. Must be the last `on_response_prepare` hook."""
-        exchange = exchange_of(request)
-        if exchange is None:
-            return
-        assert isinstance(request.protocol, HttpConnection)
-        request.protocol.exchange = None  # no later response may be recorded under its key
-        if self.closed:
-            return
-        replay = None
-        if exchange.is_current and exchange.is_authorized and is_replayable(response):
-            assert isinstance(response, web.Response)
-            replay = Replay(
-                request, response, exchange.is_authorized, exchange.is_current, exchange.write
-            )
-            if not exchange.waited:
-                self.replays.put(exchange.key, replay)
-        group, exchange.group = exchange.group, None
-        if group is not None:
-            group.finish(replay)
-
-    def close(self) -> None:
-        """Passes all parked, running and future requests to aiohttp."""
-        self.closed = True
-        _open.discard(self)
-        self.replays.clear()
-        self.waits.close()
-        for connection in list(self.writers):
-            connection.hand_over_write()
+    app: web.Application
+    handler: Handler
+    """The application's middlewares and router."""
+    fast: FastPath
+    websocket_protocol: Callable[[], asyncio.Protocol]
+    idle_s: float
+    linger_s: float
+    connections: set[HttpConnection]
 
 
-_open: Final[WeakSet[FastPath]] = WeakSet()
+class HttpConnection(asyncio.Protocol):
+    """One client's connection."""
 
-
-def served_by_port() -> Counter[str]:
-    """Returns the number of responses that the fast path has sent, by listener type."""
-    served: Counter[str] = Counter()
-    for fast in _open:
-        served[fast.port] += fast.served
-    return served
-
-
-class _RunningWrite(NamedTuple):
-    """A complete PUT request, and the task that processes its body."""
-
-    data: bytes
-    head: RequestHead
-    task: asyncio.Task[object]
-
-
-class HttpConnection(LimitedRequestHandler):
-    """aiohttp's protocol for one connection, with the fast path in front of it."""
-
-    __slots__ = (
-        "_body_left",
-        "_client_address",
-        "_fast",
-        "_half_closed",
-        "_parked",
-        "_partial_head",
-        "_running_write",
-        "_scanning",
-        "_secure",
-        "_unanswered",
-        "_user",
-        "exchange",
-    )
-
-    def __init__(self, fast: FastPath, manager: web.Server, **options: Any) -> None:
-        super().__init__(manager, **options)
-        self._fast = fast
-        self._client_address = b""
-        self._secure = False
-        self._user: str | None = None
-        self._scanning = True
-        """Whether request boundaries are known. Once false, it stays false."""
-        self._partial_head = b""
-        self._body_left = 0
-        self._unanswered = 0
-        """Requests whose head aiohttp has received and whose response it has not finished."""
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._fast = site.fast
+        self._loop = asyncio.get_running_loop()
+        self._line, self._head = b"", _NO_HEADERS
+        self._request: Request | None = None
+        self.task: asyncio.Task[None] | None = None
         self._parked: ParkedQuery | None = None
-        self._running_write: _RunningWrite | None = None
-        """Set until the response has been sent, whether from here or by aiohttp."""
+        """Set while the request waits without a task."""
         self._half_closed: asyncio.Task[None] | None = None
-        """Runs from the end of the input until the connection closes."""
-        self.exchange: Exchange | None = None
-        """Belongs to the oldest unanswered request, until its response starts."""
+        self._websocket: asyncio.Protocol | None = None
+        self._closed = False
 
     # ---- events --------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self._secure = transport.get_extra_info("sslcontext") is not None
+        self._transport = cast("FlowControl", transport)
+        self._channel = Channel(self._transport)
         self._user = certificate_user(transport)
-        peer = transport.get_extra_info("peername")
-        self._client_address = str(peer[0]).encode() if isinstance(peer, tuple) else b""
+        self._site.connections.add(self)
+        self._idle_since = self._loop.time()
+        self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
 
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._scanning = False
-        if self._parked is not None:
-            self._unpark(self._parked)
-        self._end_exchange()
-        if self._half_closed is not None:
-            self._half_closed.cancel()
-        super().connection_lost(exc)
-
-    def eof_received(self) -> bool:  # type: ignore[override]
-        transport = self.transport
-        if not isinstance(transport, FlowControl) or self._phase() is Phase.NONE:
-            return False
-        if self._half_closed is None:
-            self._half_closed = self._loop.create_task(serve_half_closed(transport, self._phase))
-        return True
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._closed = self._channel.ended = True
+        self._site.connections.discard(self)
+        self._unpark()
+        self._end_request()
+        for each in (self._timer, self.task, self._half_closed):
+            if each is not None:
+                each.cancel()
+        self.task = self._half_closed = None
+        if self._websocket is not None:
+            self._websocket.connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if not self._scanning or not data:  # aiohttp passes no data to resume its parser
-            super().data_received(data)
-            return
-        if self._parked is not None:
-            self.hand_over(self._parked, None)
-        if self._running_write is not None:
-            self.hand_over_write()
-        start = 0
-        for _ in range(PIPELINED_MAX):
-            if self._unanswered or self._body_left or self._partial_head:
-                break
-            end = data.find(HEAD_END, start, start + HEAD_BYTES_MAX) + len(HEAD_END)
-            if end < len(HEAD_END):
-                break
-            request = data[start:end]
-            head = self._fast.parser.parse(request)
-            if head is None:
-                break
-            if head.key and head.body_bytes and end + head.body_bytes == len(data):
-                self._serve_write(data[start:], head)
-                return
-            if not head.key or head.body_bytes:
-                self._unanswered, self._body_left = 1, head.body_bytes
-                self._scan(data, end)
-                super().data_received(data[start:])
-                return
-            self._serve(request, head, may_park=end == len(data))
-            if end == len(data):
-                return
-            start = end
-        self._scan(data, start)
-        super().data_received(data[start:])
+        if self._websocket is not None:
+            self._websocket.data_received(data)
+        elif not self._closed:
+            self._channel.feed(data)
+            self._serve_input()
 
-    async def finish_response(
-        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
-    ) -> tuple[web.StreamResponse, bool]:
-        resp, reset = await super().finish_response(request, resp, start_time)
-        self._end_exchange()
-        self._unanswered -= 1
-        if reset or not resp.keep_alive or self._unanswered < 0:
-            self._scanning = False
-        if self._half_closed is not None and not self._messages:
+    def eof_received(self) -> bool:
+        self._channel.ended = True
+        self._channel.feed(b"")
+        self._serve_input()
+        if self._half_closed is None and not self._closed:
+            probing = serve_half_closed(self._transport, self._phase)
+            self._half_closed = self._loop.create_task(probing)
+        return not self._closed
+
+    def pause_writing(self) -> None:
+        self._channel.writable = asyncio.Event()
+        if self._websocket is not None:
+            self._websocket.pause_writing()
+
+    def resume_writing(self) -> None:
+        writable, self._channel.writable = self._channel.writable, None
+        if writable is not None:
+            writable.set()
+        if self._websocket is not None:
+            self._websocket.resume_writing()
+        self._idle_since = self._loop.time()
+        self._loop.call_soon(self._serve_input)
+
+    def close(self) -> None:
+        """Closes the connection once the responses so far have been sent."""
+        self._closed = True
+        self._transport.close()
+
+    def _close_if_idle(self) -> None:
+        if self.task or self._parked or self._channel.writable:
+            self._idle_since = self._loop.time()
+        if (deadline := self._idle_since + self._site.idle_s) <= self._loop.time():
             self.close()
-        return resp, reset
-
-    def _process_keepalive(self) -> None:
-        if self._parked is not None or self._running_write is not None:
-            self._restart_idle_timeout()
-        super()._process_keepalive()
+        else:
+            self._timer = self._loop.call_at(deadline, self._close_if_idle)
 
     def _phase(self) -> Phase:
-        """Returns the state of the oldest request after the end of the input, and fails that
-        request if its body is incomplete."""
-        request = self._current_request
-        if request is not None:
-            if not self._reading_paused:  # otherwise the parser may still hold the rest
-                fail_incomplete_body(request)
-            if self._payload_parser is not None:  # a WebSocket has its own closing handshake
-                return Phase.NONE
-            if request.writer.output_size:
-                return Phase.RESPONDING
-            return Phase.ACQUIRING if ACQUIRES in request else Phase.WAITING
-        if self._waiter is None or self._waiter.done():  # aiohttp is before or after a handler
-            return Phase.RESPONDING
-        return Phase.WAITING if self._parked or self._running_write else Phase.NONE
+        if self._request is None or self._request.is_responding:
+            return Phase.WAITING if self._parked else Phase.RESPONDING
+        return Phase.ACQUIRING if ACQUIRES in self._request else Phase.WAITING
 
     # ---- requests ------------------------------------------------------------------------
 
-    def _serve(self, data: bytes, head: RequestHead, *, may_park: bool) -> None:
-        """Answers, parks or forwards a GET request, while aiohttp has no unanswered request."""
-        fast = self._fast
-        if fast.sample is not None and (trace := fast.sample(head.trace_context)) is not None:
-            self._forward(data, head).trace = trace
-            return
-        key = self._key(head)
-        replay = fast.replays.find(key)
-        if replay is not None and self._write(replay):
-            return
-        if replay is not None or not (head.may_block and may_park) or fast.closed:
-            self._forward(data, head)
-        elif (group := fast.waits.groups.get(key)) is None:
-            self._forward(data, head).group = fast.waits.open(key)
-        elif group.admits():
-            self._parked = ParkedQuery(self, data, head)
-            group.park(self._parked)
-        else:
-            self._forward(data, head)
+    def _serve_input(self) -> None:
+        """Serves the requests that have been received, until one has to wait."""
+        channel = self._channel
+        for _ in range(PIPELINED_MAX):
+            if self.task or self._parked or self._closed or channel.writable:
+                return
+            try:
+                if self._fast.closed or not (channel.input and self._read_head()):
+                    if channel.ended or self._fast.closed:
+                        self.close()
+                    return
+                self._serve()
+            except BadRequestError as error:
+                text = f"Bad Request: {error}\n".encode()
+                send(self._transport, _BAD_REQUEST % len(text), text)
+                self.close()
+        self._loop.call_soon(self._serve_input)
 
-    def _key(self, head: RequestHead) -> ReplayKey:
-        address = self._client_address if head.body_bytes else b""
-        return head.key + address, self._secure, self._user
-
-    def _write(self, replay: Replay) -> bool:
-        """Sends a response, unless the connection is closing or the client is not reading."""
-        transport = self.transport
-        if transport is None or self._paused or self._close or transport.is_closing():
+    def _read_head(self) -> bool:
+        """Takes a request line and its headers from the input, if they are complete."""
+        data = self._channel.input
+        if data[0] in HEAD_END:  # empty lines may precede a request
+            self._channel.take(len(data) - len(data.lstrip(HEAD_END)))
+        if (end := data.find(HEAD_END)) < 0:
+            if len(data) > HEAD_BYTES_MAX or len(data) - data.rfind(b"\n") > LINE_BYTES_MAX + 2:
+                raise BadRequestError("the request line or a header is too long")
+            validate(data[:LINE_BYTES_MAX])
             return False
-        replay.write_to(transport)
-        self._fast.served += 1
-        self._restart_idle_timeout()
-        if self._half_closed is not None:  # this was the last request
-            transport.close()
+        head = self._channel.take(end + 4)
+        line_end = head.find(b"\r\n")
+        self._line, raw = head[:line_end], head[line_end:end]
+        if raw != self._head.raw:
+            self._head = RequestHead(raw)
         return True
 
-    def _forward(self, data: bytes, head: RequestHead) -> Exchange:
-        """Passes a request to aiohttp, whose handler starts in a later loop iteration."""
-        exchange = self.exchange = Exchange(self._key(head))
-        self._unanswered = 1
-        super().data_received(data)
-        return exchange
-
-    def _scan(self, data: bytes, start: int) -> None:
-        """Counts the requests in the bytes from `start` on, which go to aiohttp."""
-        if self._partial_head:
-            data, start, self._partial_head = self._partial_head + data[start:], 0, b""
-        while start + self._body_left < len(data):
-            start += self._body_left
-            self._body_left = 0
-            end = data.find(HEAD_END, start, start + HEAD_BYTES_MAX) + len(HEAD_END)
-            if end < len(HEAD_END) and len(data) - start < HEAD_BYTES_MAX:
-                self._partial_head = data[start:]
-                return
-            head = None if end < len(HEAD_END) else self._fast.parser.parse(data[start:end])
-            if head is None or self._unanswered >= 2 * PIPELINED_MAX:
-                self._scanning = False
-                return
-            self._unanswered += 1
-            start, self._body_left = end, head.body_bytes
-        self._body_left -= len(data) - start
-
-    def _end_exchange(self) -> None:
-        exchange, self.exchange = self.exchange, None
-        if exchange is not None and (group := exchange.group) is not None:
-            exchange.group = None
-            group.carrier_lost()
-        if self._running_write is not None:
-            self._running_write.task.cancel()
-            self._forget_write()
-
-    def _restart_idle_timeout(self) -> None:
-        self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
-
-    # ---- writes --------------------------------------------------------------------------
-
-    def _serve_write(self, data: bytes, head: RequestHead) -> None:
-        """Starts or forwards a complete PUT request, while aiohttp has no unanswered request."""
-        fast = self._fast
-        if fast.sample is not None and (trace := fast.sample(head.trace_context)) is not None:
-            self._forward(data, head).trace = trace
+    def _serve(self) -> None:
+        """Responds to the current request from the cache, parks it, or starts its handler."""
+        fast, line = self._fast, self._line
+        if not (self._head.key and line.startswith(b"GET /") and line.endswith(b"1")):
+            self._start(None)
             return
-        replay = fast.replays.find(self._key(head))
-        if replay is None or replay.write is None:
-            self._forward(data, head)
-            return
-        run = self._run_write(replay, replay.write, data[-head.body_bytes :])
-        self._running_write = _RunningWrite(data, head, self._loop.create_task(run))
-        fast.writers.add(self)
+        key = self._key()
+        if fast.sample is not None and (trace := fast.sample(self._head.headers)) is not None:
+            self._start(Exchange(key, trace))
+        elif (replay := fast.replays.find(key)) is not None:
+            if replay.barrier is None:
+                self._replay(replay)
+            else:
+                self._parked = ParkedQuery(self)
+                fast.waits.park_behind(replay.barrier, self._parked)
+        elif (group := fast.waits.groups.get(key)) is not None and group.admits():
+            self._parked = ParkedQuery(self)
+            group.park(self._parked)
+        else:
+            self._start(exchange := Exchange(key))
+            if group is None and self.task is not None and b"index=" in line:
+                exchange.group = fast.waits.open(key)
 
-    async def _run_write(self, replay: Replay, write: Write, body: bytes) -> object:
+    def _key(self) -> ReplayKey:
+        return self._line + self._head.key, self._channel.secure, self._user
+
+    def _replay(self, replay: Replay) -> None:
+        if not self._transport.is_closing():
+            replay.used = True
+            send(self._transport, replay.head, replay.body)
+            self._fast.served += 1
+            self._idle_since = self._loop.time()
+
+    def _start(self, exchange: Exchange | None) -> None:
+        request = Request(self._site.app, self._channel, self._line, self._head)
+        if request.headers.get("Upgrade", "").lower() == "websocket":
+            self._closed, self._websocket = True, self._site.websocket_protocol()
+            self._timer.cancel()
+            self._site.connections.discard(self)
+            Context().run(self._websocket.connection_made, self._transport)
+            rest = self._channel.take(len(self._channel.input))
+            self._websocket.data_received(b"".join((self._line, self._head.raw, HEAD_END, rest)))
+            return
+        self._request, request.exchange = request, exchange
+        # The current context may be that of another request, with its principal.
+        self.task = self._loop.create_task(self._run(request), context=Context())
+
+    async def _run(self, request: Request) -> None:
+        """Runs the handler, sends its response, and continues with the next request."""
+        is_reusable, public = False, cast("web.Request", request)
         try:
-            result = await write.run(body)
-            if result is write.usual_result and self._must_respond() and self._write(replay):
-                self._forget_write()
-            return result
+            try:
+                if "Expect" in request.headers and request.version is HttpVersion11:
+                    self._continue(request)
+                response = await self._site.handler(public)
+            except Exception as error:
+                response = self._error_response(error)
+                if request.is_responding:
+                    return
+            if not request.is_responding:
+                for hook in request.app.on_response_prepare:
+                    await hook(public, response)
+            is_reusable = self._finish(request, response)
+            del response
+            if request.content.is_eof():
+                request.content.read_nowait()
+            else:
+                is_reusable &= await self._drain(request)
+        except Exception:
+            _LOG.exception("cannot send an HTTP response; please report this error")
         finally:
-            if self._must_respond():
-                self.hand_over_write()
+            self._end_request()
+            self.task, self._idle_since = None, self._loop.time()
+            if not is_reusable:
+                self.close()
+        self._serve_input()
 
-    def _must_respond(self) -> bool:
-        """Returns whether the current task's request is neither answered nor with aiohttp."""
-        running = self._running_write
-        is_current = running is not None and running.task is asyncio.current_task()
-        return is_current and not self._unanswered
+    def _continue(self, request: Request) -> None:
+        if request.headers["Expect"].lower() != "100-continue":
+            raise web.HTTPExpectationFailed
+        if not self._transport.is_closing():
+            self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
-    def hand_over_write(self) -> None:
-        """Passes the running write to aiohttp, unless aiohttp has it already."""
-        running = self._running_write
-        if running is not None and not self._unanswered:
-            self._forward(running.data, running.head).started = running.task
+    def _error_response(self, error: Exception) -> web.Response:
+        if isinstance(error, web.HTTPException):
+            return web.Response(status=error.status, body=error.body, headers=error.headers)
+        if isinstance(error, TimeoutError):
+            return web.HTTPGatewayTimeout()
+        if not (isinstance(error, ConnectionError) and self._transport.is_closing()):
+            _LOG.error("failed to handle an HTTP request; please report this error", exc_info=error)
+        return web.HTTPInternalServerError()
 
-    def _forget_write(self) -> None:
-        self._running_write = None
-        self._fast.writers.discard(self)
+    def _finish(self, request: Request, response: web.StreamResponse) -> bool:
+        """Sends the response, or its end. Returns whether another one can follow."""
+        if self._transport.is_closing():
+            return False
+        if request.is_responding:
+            if request.unsent == CHUNKED:
+                self._transport.write(b"0\r\n\r\n")
+            return request.keep_alive and request.unsent in (0, CHUNKED)
+        request.keep_alive &= not self._fast.closed
+        body = getattr(response, "body", None) or b""
+        head = request.encode_head(response, len(body))
+        send(self._transport, head, body if request.unsent else b"")
+        if request.exchange is not None:
+            is_plain = response.status == HTTPStatus.OK and "Set-Cookie" not in response.headers
+            self._fast.record(
+                request.exchange, head if is_plain else b"", body, len(self._head.raw)
+            )
+        return request.keep_alive
+
+    async def _drain(self, request: Request) -> bool:
+        """Discards the rest of a body for a while. Returns whether it has ended."""
+        try:
+            async with asyncio.timeout(self._site.linger_s):
+                while await request.content.readany():
+                    pass
+        except (TimeoutError, BadRequestError):
+            return False
+        return True
+
+    def _end_request(self) -> None:
+        request, self._request = self._request, None
+        if request is not None and request.exchange and (group := request.exchange.group):
+            request.exchange.group = None
+            group.carrier_lost()
 
     # ---- parked queries ------------------------------------------------------------------
 
     def resume(self, query: ParkedQuery, replay: Replay | None) -> None:
-        """Serves a query that has left its group, with the carrier's response if there is one."""
+        """Serves a query that has stopped waiting, with the carrier's response if there is one."""
         if query is not self._parked:
             return
         if replay is None:
-            replay = self._fast.replays.find(self._key(query.head))
-        # The carrier's response was built after the query arrived, so it need not be current.
-        if replay is not None and replay.is_authorized() and self._write(replay):
-            self._unpark(query)
-        else:
+            replay = self._fast.replays.find(self._key())
+        elif not replay.is_authorized():  # it need not be current: it is newer than the query
+            replay = None
+        if replay is None or (replay.barrier is not None and not query.has_passed_barrier):
             self.hand_over(query, None)
+        else:
+            self._unpark()
+            self._replay(replay)
+            self._serve_input()
 
     def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
-        """Passes a parked query to aiohttp, optionally as the carrier of a group."""
-        self._unpark(query)
-        exchange = self._forward(query.data, query.head)
-        exchange.deadline, exchange.group = query.deadline, group
+        """Starts the handler of a parked query, optionally as the carrier of a group."""
+        self._unpark()
+        exchange = Exchange(self._key())
+        exchange.deadline, exchange.group, exchange.failure = query.deadline, group, query.failure
+        self._start(exchange)
 
-    def _unpark(self, query: ParkedQuery) -> None:
-        self._parked = None
-        query.leave()
-
-
-_INHERITED: Final = (
-    "_close",
-    "_current_request",
-    "_keepalive_timeout",
-    "_loop",
-    "_messages",
-    "_next_keepalive_close_time",
-    "_paused",
-    "_payload_parser",
-    "_reading_paused",
-    "_waiter",
-)
-"""The private attributes of aiohttp's protocol that `HttpConnection` uses."""
-_OVERRIDDEN: Final = (
-    "_process_keepalive",
-    "connection_lost",
-    "connection_made",
-    "data_received",
-    "eof_received",
-    "finish_response",
-)
-
-
-def aiohttp_mismatches() -> list[str]:
-    """Returns the members of aiohttp's protocol that are not what `HttpConnection` expects.
-
-    They are undocumented, so any release of aiohttp may remove them, change their parameters, or
-    add one with a name that `HttpConnection` uses. The fast path must not run in that case.
-    """
-    base = web.RequestHandler
-    mismatches = [name for name in _INHERITED if not hasattr(base, name)]
-    for name, member in vars(HttpConnection).items():
-        inherited = getattr(base, name, None)
-        if name in _OVERRIDDEN:
-            if not callable(inherited) or _parameters(inherited) != _parameters(member):
-                mismatches.append(name)
-        elif inherited is not None and not name.startswith("__"):
-            mismatches.append(name)
-    return mismatches
-
-
-def _parameters(method: Any) -> list[str]:
-    return list(inspect.signature(method).parameters)
+    def _unpark(self) -> None:
+        if self._parked is not None:
+            self._parked.leave()
+            self._parked = None

@@ -1,55 +1,62 @@
-"""The interface through which front ends use the HTTP fast path.
+"""The response cache in front of the HTTP handlers, and the interface through which they use it.
 
-aiohttp takes much longer to dispatch a request than a lookup takes to find its cached response. The
-fast path therefore records a response that a handler has offered, and writes the same bytes again
-for equivalent requests. It has no routes, rendering or authorization rules of its own.
+The fast path records a response that a handler has offered, and writes the same bytes again for
+equivalent requests. It has no routes, rendering or authorization rules of its own.
 
 Requests are equivalent if they have the same target, the same headers (apart from trace and request
 IDs), the same use of TLS and the same certificate user. Host and origin checks depend on nothing
 else. Credentials are verified again for every request.
-
-A PUT handler can offer its response together with the function that processes the body. That
-function then runs for every equivalent request from the same address.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Final, TypeAlias
+from weakref import WeakSet
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from kvstore.frontends.http.replays import Check, ReplayKey, Write
-from kvstore.frontends.http.shared_waits import WaitGroup
+from kvstore.errors import EtcdError
+from kvstore.frontends.http.replays import (
+    PARSED_TARGET_FACTOR,
+    REPLAY_OVERHEAD_BYTES,
+    Barrier,
+    Check,
+    Replay,
+    ReplayCache,
+    ReplayKey,
+)
+from kvstore.frontends.http.shared_waits import SharedWaits, WaitGroup
 
 Sample: TypeAlias = Callable[[Mapping[str, str]], object]
-"""Takes a request's trace context. Returns a trace, or None if the request is not sampled."""
+"""Takes a request's headers. Returns a trace, or None if the request is not sampled."""
 
 
 class Exchange:
-    """A request in aiohttp whose response may be recorded. Handlers and middlewares fill it in."""
+    """A GET request whose response may be recorded. Handlers and middlewares fill it in."""
 
     __slots__ = (
+        "barrier",
         "deadline",
+        "failure",
         "group",
         "is_authorized",
         "is_current",
         "key",
-        "started",
         "trace",
         "waited",
-        "write",
     )
 
-    def __init__(self, key: ReplayKey) -> None:
+    def __init__(self, key: ReplayKey, trace: object = None) -> None:
         self.key = key
         self.is_current: Check | None = None
         """Set by `offer`."""
         self.is_authorized: Check | None = None
         """Set by `HttpAuthenticator.authenticate`. Without it, nothing is recorded."""
-        self.trace: object = None
+        self.trace = trace
         """The trace, if the fast path has sampled this request."""
         self.group: WaitGroup | None = None
         """The group of blocking queries that this request carries."""
@@ -57,55 +64,85 @@ class Exchange:
         """When the wait ends, if the request has been parked before."""
         self.waited = False
         """Whether the handler has blocked. Its client will not repeat the request."""
-        self.write: Write | None = None
-        """Set by `offer_write`."""
-        self.started: Awaitable[object] | None = None
-        """The write that the fast path has already started for this request."""
+        self.barrier: Barrier | None = None
+        """Set by `offer`."""
+        self.failure: EtcdError | None = None
+        """The error of a barrier for which the request has already waited."""
+
+
+class FastPath:
+    """The recorded responses and the parked queries of one server."""
+
+    def __init__(self, port: str, sample: Sample | None) -> None:
+        """`port` is the listener type used in metrics. `sample` selects the requests to trace."""
+        self.port = port
+        self.sample = sample
+        self.replays = ReplayCache()
+        self.waits = SharedWaits()
+        self.closed = False
+        self.served = 0
+        """The number of responses sent without a handler."""
+        _open.add(self)
+
+    def record(self, exchange: Exchange, head: bytes, body: bytes, header_bytes: int) -> None:
+        """Records a response if it was offered. `head` is empty if it must not be repeated."""
+        replay = None
+        if head and exchange.is_current and exchange.is_authorized and not self.closed:
+            # The checks refer to the request's token and to its parameters.
+            size = REPLAY_OVERHEAD_BYTES + PARSED_TARGET_FACTOR * len(exchange.key[0])
+            size += header_bytes + len(head) + len(body)
+            checks = exchange.is_authorized, exchange.is_current, exchange.barrier
+            replay = Replay(head, body, *checks, size)
+            if not exchange.waited:
+                self.replays.put(exchange.key, replay)
+        group, exchange.group = exchange.group, None
+        if group is not None:
+            group.finish(replay)
+
+    def close(self) -> None:
+        """Passes all parked queries to their handlers, and stops recording."""
+        self.closed = True
+        _open.discard(self)
+        self.replays.clear()
+        self.waits.close()
+
+
+_open: Final[WeakSet[FastPath]] = WeakSet()
+
+
+def served_by_port() -> Counter[str]:
+    """Returns the number of responses that the fast path has sent, by listener type."""
+    served: Counter[str] = Counter()
+    for fast in _open:
+        served[fast.port] += fast.served
+    return served
 
 
 def exchange_of(request: web.BaseRequest) -> Exchange | None:
     """Returns the request's exchange, or None if its response cannot be recorded."""
-    exchange = getattr(request.protocol, "exchange", None)
-    return exchange if isinstance(exchange, Exchange) else None
+    return getattr(request, "exchange", None)
 
 
-def offer(request: web.BaseRequest, is_current: Check) -> None:
+def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None = None) -> None:
     """Allows the response to `request` to be sent again while `is_current()` is true.
 
     `is_current` must return whether the handler, if it ran now, would return the same response
     without waiting. It runs for every request, so it must be quick and must not raise. Do not offer
-    a response that depends on the client's address or needs a read barrier.
+    a response that depends on the client's address.
+
+    With a `barrier`, each request first waits for a call of it that starts after the request has
+    arrived. That keeps a read linearizable.
 
     The offer is ignored unless the request is an authenticated GET and the status is 200.
     """
-    if (exchange := exchange_of(request)) is not None and request.method == "GET":
-        exchange.is_current = is_current
-
-
-def offer_write(request: web.BaseRequest, write: Write) -> None:
-    """Allows `write` to run in place of the handler for equivalent PUT requests.
-
-    It runs in a new task, which is canceled if the client disconnects. If it returns its usual
-    result, the response to `request` is sent again. Otherwise aiohttp gets the request, and the
-    handler must await `started_write` instead of writing a second time.
-
-    The offer is ignored unless the request has been authenticated and the status is 200.
-    """
-    exchange = exchange_of(request)
-    if exchange and request.method == "PUT" and "Content-Encoding" not in request.headers:
-        exchange.is_current, exchange.write = lambda: True, write
-
-
-def started_write(request: web.BaseRequest) -> Awaitable[Any] | None:
-    """Returns the outcome of `Write.run` if the fast path has called it for this request."""
-    exchange = exchange_of(request)
-    return exchange.started if exchange is not None else None
+    if (exchange := exchange_of(request)) is not None:
+        exchange.is_current, exchange.barrier = is_current, barrier
 
 
 class TracingMiddleware:
     """A middleware whose sampling decision the fast path makes, in `Exchange.trace`.
 
-    Sampled requests are served by aiohttp.
+    Sampled requests always run their handler.
     """
 
     __middleware_version__ = 1  # as `web.middleware` sets it

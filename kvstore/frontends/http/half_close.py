@@ -33,7 +33,6 @@ _RESPONSE_START: Final = b"HTTP/"
 class Phase(Enum):
     """The state of a connection's oldest unanswered request."""
 
-    NONE = auto()
     WAITING = auto()
     """No byte of the response has been written."""
     ACQUIRING = auto()
@@ -53,13 +52,14 @@ async def rule_out_disconnect(request: web.Request) -> None:
 
 
 async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]) -> None:
-    """Closes the connection once it has no request, or its client turns out to have disconnected.
+    """Closes the connection once its client turns out to have disconnected.
 
     A response that has started cannot be probed, so it ends when it pauses, as etcd's streams do.
     """
     sock = transport.get_extra_info("socket")
     state, delay_s, silent_s, probe_s = None, POLL_S, 0.0, 0.0
-    while not transport.is_closing() and (phase := inspect()) is not Phase.NONE:
+    while not transport.is_closing():
+        phase = inspect()
         if sock is not None and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             transport.abort()
             return

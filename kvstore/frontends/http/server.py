@@ -8,17 +8,19 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any, cast
 
 import aiohttp
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
-from aiohttp.typedefs import Middleware
+from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.base.listeners import ConnectionListener
-from kvstore.frontends.http.connection import FastPath, HttpConnection, aiohttp_mismatches
-from kvstore.frontends.http.fast_path import TracingMiddleware
-from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
-from kvstore.frontends.http.websocket_limits import LimitedRequestHandler
+from kvstore.frontends.http.connection import HttpConnection, Site
+from kvstore.frontends.http.fast_path import FastPath, TracingMiddleware
+from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.messages import DIRECT
+from kvstore.frontends.http.websocket_limits import limited_protocol_factory
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
@@ -31,6 +33,7 @@ IDLE_S = 75.0
 LINGER_S = 2.0
 """Time for which a request body is still drained after an early response, so that the client can
 read it."""
+_CATCH_ALL = [("*", "/{path}")]
 
 
 def _is_server_error(record: logging.LogRecord) -> bool:
@@ -44,16 +47,26 @@ _LOG = logging.getLogger(__name__)
 _LOG.addFilter(_is_server_error)
 
 
-async def _share_large_body(_request: web.Request, response: web.StreamResponse) -> None:
-    """Keeps aiohttp from copying a large body behind its headers, once for each client."""
-    if (response.content_length or 0) > SMALL_BYTES:
-        response._send_headers_immediately = True
+def _handler_of(app: web.Application) -> Handler:
+    """Returns the application's router, wrapped in its middlewares."""
+
+    async def route(request: Any) -> web.StreamResponse:
+        match = request.match_info = await app.router.resolve(request)
+        return await match.handler(request)
+
+    routes, handler = list(app.router.routes()), cast("Handler", route)
+    if [(each.method, each.resource and each.resource.canonical) for each in routes] == _CATCH_ALL:
+        handler = routes[0].handler  # the application has a router of its own
+    for middleware in reversed(app.middlewares):
+        handler = partial(cast("Any", middleware), handler=handler)
+    return handler
 
 
 class HttpServer:
     """Serves one application, and owns the sockets passed to `start`.
 
-    Call `prepare`, then `start`, and finally `stop`.
+    Call `prepare`, then `start`, and finally `stop`. aiohttp itself serves an application that is
+    not from `new_application`.
     """
 
     def __init__(
@@ -65,7 +78,8 @@ class HttpServer:
         app[PORT] = self._port = port
         samples = (each.sample for each in middlewares if isinstance(each, TracingMiddleware))
         self.fast_path = FastPath(port, next(samples, None))
-        app.on_response_prepare.extend((_share_large_body, self.fast_path.record))
+        self._connections: set[HttpConnection] = set()
+        app.on_shutdown.append(self._finish_requests)  # after the hooks that end blocking queries
         self._runner = web.AppRunner(
             app,
             shutdown_timeout=STOP_GRACE_S,
@@ -79,20 +93,8 @@ class HttpServer:
         await self._runner.setup()
         server = self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
-        protocol: Callable[..., asyncio.Protocol] = partial(HttpConnection, self.fast_path)
-        if mismatches := aiohttp_mismatches():
-            protocol = LimitedRequestHandler
-            _LOG.warning(
-                "the fast path of the %s listener is disabled, because aiohttp %s has changed %s; "
-                "lookups are slower until you upgrade kvstore or install an earlier aiohttp",
-                self._port,
-                aiohttp.__version__,
-                ", ".join(mismatches),
-            )
-        make = partial(
-            protocol,
+        full = limited_protocol_factory(
             server,
-            loop=asyncio.get_running_loop(),
             access_log=None,
             logger=_LOG,
             keepalive_timeout=IDLE_S,
@@ -101,7 +103,11 @@ class HttpServer:
             # Handlers decompress on demand with `kvstore.frontends.http.bodies`.
             auto_decompress=False,
         )
-        self._factory = lambda: FlowControl(make())
+        app = self._runner.app
+        site = Site(
+            app, _handler_of(app), self.fast_path, full, IDLE_S, LINGER_S, self._connections
+        )
+        self._factory = lambda: FlowControl(HttpConnection(site) if DIRECT in app else full())
         return self._factory
 
     async def start(
@@ -120,3 +126,13 @@ class HttpServer:
             listener.close()
         self.fast_path.close()
         await self._runner.cleanup()
+
+    async def _finish_requests(self, _app: web.Application) -> None:
+        for each in list(self._connections):
+            if each.task is None:
+                each.close()
+        if tasks := [each.task for each in self._connections if each.task is not None]:
+            await asyncio.wait(tasks, timeout=STOP_GRACE_S)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=STOP_GRACE_S)

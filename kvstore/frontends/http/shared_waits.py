@@ -1,9 +1,9 @@
-"""Lets identical blocking queries share one handler.
+"""Lets identical blocking queries share one handler, and cached reads share one read barrier.
 
-The first query goes to aiohttp and blocks in its handler, as the *carrier* of a group. Identical
+The first query blocks in its handler, as the *carrier* of a group. Identical
 queries are *parked* in that group, without a task, and get the bytes of the carrier's response. If
 the carrier times out or disconnects, a parked query takes its place. A parked query that times out
-goes to aiohttp, with no time left to wait.
+runs its handler, with no time left to wait.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from typing import Final, Protocol
 
-from kvstore.frontends.http.replays import Check, Replay, ReplayKey
-from kvstore.frontends.http.request_head import RequestHead
-from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.errors import EtcdError, detach
+from kvstore.frontends.http.replays import Barrier, Check, Replay, ReplayKey
+from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 
 ANNOUNCE_ITERATIONS: Final = 4
-"""Event loop iterations that a handler gets to announce a shared wait. It starts in the second."""
+"""Event loop iterations that a handler gets to announce a shared wait. It starts in the first."""
 
 
 class _Connection(Protocol):
@@ -26,18 +27,18 @@ class _Connection(Protocol):
         """Serves a query that has left its group, with the carrier's response if there is one."""
 
     def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
-        """Passes a query to aiohttp, optionally as the carrier of a group."""
+        """Starts a query's handler, optionally as the carrier of a group."""
 
 
 class ParkedQuery:
-    """A request that has been received completely and has not been passed to aiohttp."""
+    """A request that waits without a handler."""
 
-    __slots__ = ("connection", "data", "deadline", "group", "head", "timer")
+    __slots__ = ("connection", "deadline", "failure", "group", "has_passed_barrier", "timer")
 
-    def __init__(self, connection: _Connection, data: bytes, head: RequestHead) -> None:
+    def __init__(self, connection: _Connection) -> None:
         self.connection = connection
-        self.data = data
-        self.head = head
+        self.has_passed_barrier = False
+        self.failure: EtcdError | None = None
         self.group: WaitGroup | None = None
         self.deadline: float | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -147,9 +148,31 @@ class SharedWaits:
         self.groups: dict[ReplayKey, WaitGroup] = {}
         self._released: deque[tuple[ParkedQuery, Replay | None]] = deque()
         self._resuming: asyncio.Handle | None = None
+        self._next_rounds: dict[Barrier, list[ParkedQuery]] = {}
+        self._rounds: dict[asyncio.Task[None], list[ParkedQuery]] = {}
+
+    def park_behind(self, barrier: Barrier, query: ParkedQuery) -> None:
+        """Resumes a query after the next call of `barrier`."""
+        queries = self._next_rounds.setdefault(barrier, [])
+        if not queries:
+            task = asyncio.create_task(self._pass(barrier), context=Context())
+            self._rounds[task] = queries
+            task.add_done_callback(self._rounds.pop)
+        queries.append(query)
+
+    async def _pass(self, barrier: Barrier) -> None:
+        queries, failure = self._next_rounds.pop(barrier), None
+        try:
+            await barrier()
+        except EtcdError as error:
+            detach(error)
+            failure = error
+        async for query in time_sliced(queries):
+            query.has_passed_barrier, query.failure = failure is None, failure
+            query.connection.resume(query, None)
 
     def open(self, key: ReplayKey) -> WaitGroup:
-        """Creates a group for a carrier that is being passed to aiohttp."""
+        """Creates a group for a carrier whose handler is about to start."""
         group = self.groups[key] = WaitGroup(self, key)
         group.await_announcement()
         return group
@@ -165,6 +188,9 @@ class SharedWaits:
         """Resumes all queries immediately."""
         for group in list(self.groups.values()):
             group.dissolve()
+        for task, queries in self._rounds.items():
+            task.cancel()
+            self._released.extend((query, None) for query in queries)
         while self._released:
             self._resume_next()
 

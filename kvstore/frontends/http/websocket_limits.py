@@ -145,6 +145,6 @@ class LimitedRequestHandler(web.RequestHandler):
 def limited_protocol_factory(server: web.Server, **options: Any) -> Callable[[], asyncio.Protocol]:
     """Returns a protocol factory for `server` that enforces the WebSocket message limits.
 
-    The protocol has no fast path. `options` are passed to `aiohttp.web.RequestHandler`.
+    `options` are passed to `aiohttp.web.RequestHandler`.
     """
     return partial(LimitedRequestHandler, server, loop=asyncio.get_running_loop(), **options)

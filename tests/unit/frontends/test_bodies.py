@@ -20,6 +20,7 @@ from kvstore.base.request_budget import REQUEST_BUDGET, SMALL_BYTES
 from kvstore.base.sockets import bind_tcp
 from kvstore.errors import USER_EMPTY, EtcdError
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, read_body
+from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.http.websocket_limits import WebSocketLimiter
 
@@ -49,7 +50,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
                 await opened.send_str(str(len(each.data or "")))
             return opened
 
-        app = web.Application()
+        app = new_application()
         app.router.add_post("/", measure)
         app.router.add_get("/", converse)
         server = HttpServer(app, "measuring")

@@ -27,6 +27,7 @@ from kvstore.extensions.eureka import lists as eureka_lists
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model import names
 from kvstore.model.instances import Instance, Status, encode
@@ -149,7 +150,7 @@ async def serving(directory: Path) -> AsyncIterator[Member]:
 
     async with http_frontends(directory, make_app) as frontends, AsyncExitStack() as stack:
         member = Member(frontends, contexts[0])
-        ui, ui_app = WebUi(member.context), web.Application()
+        ui, ui_app = WebUi(member.context), new_application()
         ui_app.router.add_get("/{path:.*}", ui.handle)
         stack.callback(ui.stop)
         for name, app in (("eureka", eureka_app.make_app(member.context)), ("api", ui_app)):

@@ -14,14 +14,16 @@ from aiohttp import web
 
 from kvstore.base.audit_events import CHANGE
 from kvstore.base.audit_notes import note_kind
+from kvstore.errors import Code, EtcdError
 from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import server
-from kvstore.frontends.http.connection import PIPELINED_MAX, HttpConnection, aiohttp_mismatches
+from kvstore.frontends.http.connection import PIPELINED_MAX
 from kvstore.frontends.http.replays import ReplayCache
-from kvstore.frontends.http.request_head import WRITE_BODY_BYTES_MAX
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
+from kvstore.store.node.users import MEMBER
 from tests.fuzz.sockets import FakeSocket, settle
 from tests.support.fast_path import Site, get, put, responses_in, serving_site
 from tests.unit.store.node.nodes import until
@@ -40,6 +42,7 @@ USUAL = (
     get("/value?large"),
     get("/value", host="other"),
     get("/missing"),
+    get("/stream/a%20b%2F%ff+?a=1&a=%C3%A9+%2B&&b&=c&d=%zz;e=f", 'Cookie: a=b.1; c="d=="'),
     b"HEAD" + VALUE[3:],
     VALUE[:-2] + AS_BODY,
     PUT + AS_BODY,
@@ -107,9 +110,9 @@ async def test_replay_conditions() -> None:
             return site.handled - before
 
         assert await handled(VALUE, VALUE, PUT + AS_BODY, VALUE, VALUE * 3) == 1
-        assert await handled(VALUE[:9], VALUE[9:], VALUE) == 1
+        assert await handled(VALUE[:9], VALUE[9:], VALUE) == 0
         assert await handled(get("/value", "X-Request-Id: 7", "traceparent: 00")) == 0
-        assert await handled(VALUE * (PIPELINED_MAX + 2)) == 2
+        assert await handled(VALUE * (PIPELINED_MAX + 2)) == 0
         assert await handled(*[get("/value?unauthenticated")] * 2) == 2
         site.change()
         assert await handled(VALUE, VALUE) == 1
@@ -118,31 +121,21 @@ async def test_replay_conditions() -> None:
 
 
 @on_loop
-async def test_write_conditions() -> None:
+async def test_a_cached_read_waits_for_a_barrier_that_starts_after_it() -> None:
+    read = get("/value?consistent")
     async with serving_site() as site:
-
-        async def handled(*chunks: bytes) -> int:
-            before = site.handled
-            site.writes.clear()
-            assert len(await site.talk(chunks)) == b"".join(chunks).count(b"HTTP/1.1")
-            return site.handled - before
-
-        assert await handled(put(b"a"), put(b"bb"), put(b"c", "X-Request-Id: 7")) == 1
-        assert site.writes == [b"a", b"bb", b"c"]
-        assert await handled(put(b"fail"), put(b"unusual"), put(b"a")) == 2
-        assert site.writes == [b"fail", b"unusual", b"a"]
-        assert await handled(put(b"a")[:-1], b"a") == 1
-        assert await handled(put(b"a" * (WRITE_BODY_BYTES_MAX + 1))) == 1
-        assert await handled(*[put(b"a", "Content-Encoding: gzip")] * 2) == 2
-        assert await handled(*[put(b"a").replace(b"/write", b"/value")] * 2) == 2
-
-        before = site.handled
-        await site.idle(site.connect(put(b"a"), address="127.0.0.2"))
-        assert site.handled == before + 1
-
-        site.tokens.clear()
-        assert (await handled(put(b"a")), site.writes) == (1, [])
-        assert not site.fast.writers
+        await site.talk([read])
+        early, failed, late = [await block(site, 3, read) for _ in range(3)]
+        assert len(site.barriers) == 3
+        assert not any(sock.written for sock in early)
+        site.barriers[0].set_result(None)
+        await until(lambda: all(bodies(sock) == [b"1  None"] for sock in early))
+        site.barriers[1].set_exception(EtcdError(Code.UNAVAILABLE, "no leader"))
+        await until(lambda: all(sock.written for sock in failed))
+        assert site.fast.served == 3
+        site.change()
+        site.barriers[2].set_result(None)
+        await until(lambda: all(bodies(sock) == [b"2  None"] for sock in late))
 
 
 @on_loop
@@ -158,7 +151,7 @@ async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_clie
         await until(lambda: site.waiting == 2)
         pipelined.feed(put(b"unusual"))
         await site.idle(pipelined)
-        assert (site.writes, site.handled) == ([b"a", *[b"wait"] * 3], 2)
+        assert (site.writes, site.handled) == ([b"a", *[b"wait"] * 3], 4)
         site.change()
         await until(lambda: len(bodies(pipelined)) == 2)
         assert bodies(pipelined) == [b"stored", b"unusual"]
@@ -167,7 +160,7 @@ async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_clie
         await until(lambda: site.waiting == 1)
         await site.server.stop()
         assert (bodies(stopped), bodies(lost)) == ([b"stored"] * 2, [])
-        assert (len(site.writes), site.fast.writers) == (6, set())
+        assert len(site.writes) == 6
 
 
 @on_loop
@@ -185,7 +178,7 @@ async def test_websocket_frames_are_not_taken_for_requests() -> None:
 
 
 @on_loop
-async def test_a_client_that_does_not_read_is_left_to_aiohttp() -> None:
+async def test_a_client_that_does_not_read_gets_no_further_response() -> None:
     async with serving_site() as site:
         await site.talk([VALUE])
         sock = site.connect()
@@ -235,7 +228,7 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
             now = asyncio.get_running_loop().time()
             busy.feed(VALUE)
             connection = busy.protocol.get_protocol()
-            assert busy.closed or connection._next_keepalive_close_time >= now + 0.05
+            assert busy.closed or connection._idle_since >= now
             await asyncio.sleep(0)
         assert not any(sock.closed for sock in blocked)
         site.change()
@@ -243,34 +236,45 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [bodies(sock) for sock in blocked] == [[b"2 good None"]] * 2
 
 
+@on_loop
+async def test_a_pipelined_request_does_not_inherit_the_principal() -> None:
+    seen = []
+
+    @web.middleware
+    async def log_in(request: web.Request, handler: Any) -> Any:
+        seen.append(PRINCIPAL.get())
+        PRINCIPAL.set(MEMBER)
+        return await handler(request)
+
+    async with serving_site(log_in) as site:
+        await site.talk([put(b"a") * 2])
+    assert seen == [None, None]
+
+
 @pytest.mark.parametrize(
-    ("name", "member"),
+    "data",
     [
-        ("_process_keepalive", "gone"),
-        ("_process_keepalive", lambda _self, _now: 0),
-        ("_user", "new"),
+        PUT + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab",
+        PUT + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        PUT + b"Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n",
+        PUT + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        PUT + b"Transfer-Encoding: chunked\r\n\r\n1\r\nab\r\n0\r\n\r\n",
+        PUT + b"Transfer-Encoding: chunked\r\n\r\n1;a\nb\r\n0\r\n\r\n",
+        PUT + b"Content-Length: -1\r\n\r\n",
+        PUT + b"A: b\r\n Content-Length: 1\r\n\r\n",
+        PUT + b"A: b\nContent-Length: 1\r\n\r\n",
+        get("/value", "Host: other"),
+        get("/" + "a" * 9000),
+        b"\x16\x03\x01",
     ],
+    ids=range(12),
 )
 @on_loop
-async def test_a_changed_aiohttp_serves_all_requests(
-    name: str, member: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert aiohttp_mismatches() == []
-    monkeypatch.setattr(web.RequestHandler, name, member, raising=False)
+async def test_ambiguous_framing_ends_the_connection(data: bytes) -> None:
     async with serving_site() as site:
-        assert [body for _, _, body in await site.talk([VALUE] * 2)] == [b"1  None"] * 2
-        assert site.handled == 2
-    assert f"has changed {name};" in caplog.text
-
-
-@on_loop
-async def test_a_response_is_recorded_only_for_its_own_request(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delattr(HttpConnection, "finish_response")  # as if aiohttp no longer called it
-    async with serving_site() as site:
-        await site.talk([VALUE, get("/value", "Token: good")])
-        assert (await site.talk([VALUE]))[0][2] == b"1  None"
+        sock = site.connect(data + VALUE)
+        await site.idle(sock)
+        assert (bodies(sock), sock.closed) == ([b"400"], True)
 
 
 async def block(site: Site, count: int, request: bytes = BLOCKING) -> list[FakeSocket]:
@@ -290,7 +294,7 @@ async def test_blocking_queries_share_one_handler() -> None:
         pipelining = socks.pop(5)
         pipelining.feed(VALUE)
         await settle(12)
-        assert site.waiting == 2
+        assert site.waiting == 1
         assert not any(sock.written for sock in (*socks, pipelining))
         before = site.handled
         site.change()
@@ -353,7 +357,7 @@ async def test_sampled_requests_are_traced() -> None:
         await site.talk([VALUE, *(get("/value", f"traceparent: {parent}{n}") for n in (0, 1, 0))])
         assert (sink, site.fast.served) == ([parent + "1"], 2)
         await site.talk([put(b"a", f"traceparent: {parent}{n}") for n in (0, 1, 0)])
-        assert (sink, site.fast.served) == ([parent + "1"] * 2, 3)
+        assert (sink, site.fast.served) == ([parent + "1"] * 2, 2)
 
 
 @on_loop
@@ -385,7 +389,7 @@ async def test_a_disconnect_before_100_continue_is_not_logged(
         sock = site.connect(put(b"a", "Expect: 100-continue"))
         sock.close()
         await site.idle(sock)
-    assert not [each for each in caplog.records if each.name == server.__name__]
+    assert not [each for each in caplog.records if each.name.startswith("kvstore")]
 
 
 @on_loop

@@ -16,6 +16,7 @@ from aiohttp import web
 from kvstore.frontends.http import flow_control
 from kvstore.frontends.http.fast_path import exchange_of, offer
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
+from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
 from tests.support.fast_path import get
 from tests.unit.store.node.nodes import until
@@ -46,11 +47,11 @@ async def own(_request: web.Request) -> web.Response:
 async def streamed(request: web.Request) -> web.StreamResponse:
     response, source = web.StreamResponse(), bytearray(BODY)
     response.content_length = len(source)
-    await response.prepare(request)
+    write = await start_stream(request, response)
     assert isinstance(request.transport, FlowControl)
     request.transport.source = source
     for start in range(0, len(source), 32_768):
-        await response.write(source[start : start + 32_768])
+        await write(source[start : start + 32_768])
     return response
 
 
@@ -88,7 +89,7 @@ async def serving() -> AsyncIterator[Callable[..., Client]]:
     """Yields a function that sends requests on a new connection to one of two servers."""
     servers, addresses = [], []
     for _ in range(2):
-        app = web.Application()
+        app = new_application()
         app.add_routes(web.get(f"/{each.__name__}", each) for each in (shared, own, streamed))
         servers.append(server := HttpServer(app))
         listener = socket.create_server(("127.0.0.1", 0))

@@ -20,6 +20,7 @@ from kvstore.extensions.eureka import app as eureka_app
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import PORT
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
@@ -187,7 +188,7 @@ async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
 
 
 def ui_app(context: ServerContext) -> web.Application:
-    app = web.Application()
+    app = new_application()
     app.router.add_route("*", "/{path:.*}", WebUi(context).handle)
     return app
 

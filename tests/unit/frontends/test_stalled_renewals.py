@@ -9,13 +9,13 @@ from functools import partial
 from itertools import count, cycle
 
 import pytest
-from aiohttp import web
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import app as consul
 from kvstore.extensions.eureka import app as eureka
 from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.messages import new_application
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
@@ -212,7 +212,7 @@ async def native_renewals(client):
 
 
 def make_native_app(context):
-    app = web.Application()
+    app = new_application()
     for path, handler in WebUiMount(context).handlers:
         app.router.add_route("*", path, handler)
     return app

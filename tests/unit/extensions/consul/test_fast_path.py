@@ -8,7 +8,7 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
-from kvstore.frontends.http.connection import FastPath
+from kvstore.frontends.http.fast_path import FastPath
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.nodes import until
@@ -37,7 +37,7 @@ async def fetch(
 
 
 @on_loop
-async def test_responses_equal_those_of_aiohttp_under_random_changes(tmp_path: Path) -> None:
+async def test_responses_equal_those_of_the_handlers_under_random_changes(tmp_path: Path) -> None:
     rng = random.Random(1)
     async with serving(tmp_path) as api:
         await api.register("web", Meta={"padding": "x" * 500}, Tags=["y" * 200])
@@ -48,7 +48,7 @@ async def test_responses_equal_those_of_aiohttp_under_random_changes(tmp_path: P
             assert fast_path(api).served == before + 1, headers
         for path in (PATHS[0] + "&near=_agent", "health/service/web?consistent") * 2:
             await api.get(path)
-        assert fast_path(api).served == len(CLIENT_HEADERS)
+        assert fast_path(api).served == len(CLIENT_HEADERS) + 1, "only ?consistent is repeated"
 
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/default/pay/")
@@ -73,7 +73,7 @@ async def test_responses_equal_those_of_aiohttp_under_random_changes(tmp_path: P
 
 
 @on_loop
-async def test_registrations_get_the_responses_of_aiohttp(tmp_path: Path) -> None:
+async def test_registrations_are_never_served_from_the_cache(tmp_path: Path) -> None:
     def service(name: str, port: Any = 80) -> dict[str, Any]:
         return {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": name, "Port": port}}
 
@@ -87,10 +87,10 @@ async def test_registrations_get_the_responses_of_aiohttp(tmp_path: Path) -> Non
         path, fast = "catalog/register", fast_path(api)
         invalid = (b"{", b"[]", service("web", "80"), {**service("web"), "Datacenter": "other"})
         found = await statuses(api, path, service("web"), *invalid, service("pay"))
-        assert (found, fast.served) == ([200, 400, 400, 400, 500, 200], 1)
+        assert (found, fast.served) == ([200, 400, 400, 400, 500, 200], 0)
         sidecar = {"Name": "b", "Connect": {"SidecarService": {}}}
         found = await statuses(api, "agent/service/register", {"Name": "a"}, sidecar, {"Name": "c"})
-        assert (found, fast.served) == ([200] * 3, 2)
+        assert (found, fast.served) == ([200] * 3, 0)
 
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/default/pay/")
@@ -100,7 +100,7 @@ async def test_registrations_get_the_responses_of_aiohttp(tmp_path: Path) -> Non
         assert await statuses(api, path, service("pay", 1)) == [403]
         assert await statuses(root, path, service("web", 2), service("web", 3)) == [200, 200]
         bodies = service("pay", 4), service("web", 5), service("pay", 6)
-        assert (await statuses(al, path, *bodies), fast.served) == ([200, 403, 200], 4)
+        assert (await statuses(al, path, *bodies), fast.served) == ([200, 403, 200], 0)
         await users("UserRevokeRole", name="al", role="al")
         assert await statuses(al, path, service("pay", 7)) == [403]
         on_node = (await root.get("catalog/node/n"))["Services"]

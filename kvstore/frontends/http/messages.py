@@ -1,0 +1,259 @@
+"""The request that handlers receive, and the encoding of their responses.
+
+Handlers are written for aiohttp, whose own request and response writer take longer than most of
+them. `Request` has the attributes of `aiohttp.web.Request` that they use. A handler returns an
+`aiohttp.web.Response`, or streams its response with `start_stream`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from email.utils import formatdate
+from functools import lru_cache
+from typing import Any, Final, TypeAlias
+from urllib.parse import unquote_plus
+
+from aiohttp import HttpVersion10, HttpVersion11, web
+from aiohttp.typedefs import Middleware
+from multidict import MultiDict
+from yarl import URL
+
+from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
+from kvstore.frontends.http.request_head import (
+    CHUNKED,
+    HEAD_BYTES_MAX,
+    LINE_BYTES_MAX,
+    BadRequestError,
+    RequestHead,
+    parse_line,
+)
+
+WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
+_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})(?:;[\t -~]*)?")
+_TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
+_LINES_PER_ITERATION: Final = 256
+_WITHOUT_BODY: Final = (204, 304)
+DIRECT: Final = web.AppKey("direct", bool)
+
+
+def new_application(middlewares: Sequence[Middleware] = ()) -> web.Application:
+    """Returns an application whose handlers keep to this module's subset of aiohttp."""
+    app = web.Application(middlewares=middlewares)
+    app[DIRECT] = True
+    return app
+
+
+class Channel:
+    """A connection's unparsed input, and the state of its transport."""
+
+    __slots__ = ("_arrival", "_is_full", "ended", "input", "secure", "transport", "writable")
+
+    def __init__(self, transport: FlowControl) -> None:
+        self.transport = transport
+        self.secure = transport.get_extra_info("sslcontext") is not None
+        self.input = bytearray()
+        self.ended = self._is_full = False
+        self._arrival: asyncio.Future[None] | None = None
+        self.writable: asyncio.Event | None = None
+        """Exists while the client is not reading."""
+
+    def feed(self, data: bytes) -> None:
+        """Adds input, and wakes a handler that waits for it."""
+        self.input += data
+        if len(self.input) > HEAD_BYTES_MAX and not (self._is_full or self.ended):
+            self._is_full = True
+            self.transport.pause_reading()
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
+
+    def take(self, size: int) -> bytes:
+        """Removes and returns up to `size` bytes."""
+        data = bytes(self.input[:size])
+        del self.input[:size]
+        if self._is_full and len(self.input) <= HEAD_BYTES_MAX and not self.ended:
+            self._is_full = False
+            self.transport.resume_reading()
+        return data
+
+    async def wait(self) -> None:
+        """Waits for more input."""
+        if self.ended:
+            raise BadRequestError("the request is incomplete")
+        self._arrival = asyncio.get_running_loop().create_future()
+        await self._arrival
+
+
+class Body:
+    """Reads a request's body from its channel, with the methods of `aiohttp.StreamReader`."""
+
+    __slots__ = ("_channel", "_lines", "_next_line", "left")
+
+    def __init__(self, channel: Channel, length: int) -> None:
+        self._channel = channel
+        self.left = 0 if length == CHUNKED else length
+        """The unread bytes of the body, or of the current chunk."""
+        self._next_line = "size" if length == CHUNKED else ""
+        self._lines = 0
+
+    def is_eof(self) -> bool:
+        """Returns whether `read_nowait` would return all the rest."""
+        return not self._next_line and self.left <= len(self._channel.input)
+
+    def exception(self) -> None:
+        """Only `readany` detects errors."""
+
+    def read_nowait(self) -> bytes:
+        data = self._channel.take(self.left)
+        self.left -= len(data)
+        return data
+
+    async def readany(self) -> bytes:
+        """Returns the next bytes, or none at the end. Raises `BadRequestError`."""
+        while self._next_line and not self.left:
+            await self._read_line()
+        while self.left and not self._channel.input:
+            await self._channel.wait()
+        return self.read_nowait()
+
+    async def _read_line(self) -> None:
+        """Reads a chunk's size, the end of a chunk, or a trailer. An invalid line stays unread."""
+        channel = self._channel
+        self._lines += 1
+        if not self._lines % _LINES_PER_ITERATION:
+            await asyncio.sleep(0)
+        while (end := channel.input.find(b"\n", 0, LINE_BYTES_MAX)) < 0:
+            if len(channel.input) >= LINE_BYTES_MAX:
+                raise BadRequestError("invalid chunk")
+            await channel.wait()
+        line = bytes(channel.input[: end + 1]).removesuffix(b"\r\n")
+        if self._next_line == "size" and (size := _CHUNK_SIZE.fullmatch(line)):
+            self.left = int(size[1], 16)
+            self._next_line = "end" if self.left else "trailer"
+        elif self._next_line != "size" and not line:
+            self._next_line = "size" if self._next_line == "end" else ""
+        elif self._next_line != "trailer" or not _TRAILER.fullmatch(line):
+            raise BadRequestError("invalid chunk")
+        channel.take(end + 1)
+
+
+class Request(dict[object, Any]):
+    """A request whose head has been received. As in aiohttp, handlers store values in it."""
+
+    match_info: Mapping[str, str]
+    exchange: Any = None
+    """See `kvstore.frontends.http.fast_path`."""
+    is_responding = False
+    unsent: int | None = 0
+    """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
+
+    def __init__(
+        self, app: web.Application, channel: Channel, line: bytes, head: RequestHead
+    ) -> None:
+        self.app = app
+        self._channel = channel
+        self.transport = channel.transport
+        self.secure = channel.secure
+        self.method, self.raw_path, is_old = parse_line(line)
+        self.version = HttpVersion10 if is_old else HttpVersion11
+        self.keep_alive = "close" not in head.connection
+        if is_old:
+            self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
+        elif "Host" not in head.headers:
+            raise BadRequestError("the Host header is missing")
+        self.headers = head.headers
+        self.content_length = None if head.body_bytes == CHUNKED else head.body_bytes
+        self.content = Body(channel, head.body_bytes)
+        self._path, _, self._query = self.raw_path.partition("#")[0].partition("?")
+        self.query = _parse_query(self._query) if self._query else _NO_QUERY
+
+    @property
+    def rel_url(self) -> URL:
+        return URL.build(path=self._path, query_string=self._query, encoded=True)
+
+    @property
+    def path(self) -> str:
+        return self.rel_url.path if "%" in self._path else self._path
+
+    @property
+    def cookies(self) -> Mapping[str, str]:
+        pairs = (each.partition("=") for each in self.headers.get("Cookie", "").split(";"))
+        return {name.strip(): value.strip().strip('"') for name, equals, value in pairs if equals}
+
+    def encode_head(self, response: web.StreamResponse, length: int | None) -> bytes:
+        """Returns the status line and the headers, for `send`, and sets `unsent`."""
+        headers, is_old = response.headers, self.version is HttpVersion10
+        if response.status in _WITHOUT_BODY:
+            length = 0
+        elif length is not None:
+            headers["Content-Length"] = str(length)
+        elif is_old:
+            self.keep_alive = False
+        else:
+            length, headers["Transfer-Encoding"] = CHUNKED, "chunked"
+        if length != 0 and "Content-Type" not in headers and self.method != "HEAD":
+            headers["Content-Type"] = "application/octet-stream"
+        if self.keep_alive == is_old:
+            headers["Connection"] = "keep-alive" if is_old else "close"
+        for cookie in response.cookies.values():
+            headers.add("Set-Cookie", cookie.OutputString())
+        lines = [f"HTTP/1.{self.version.minor} {response.status} {response.reason}"]
+        lines += map(": ".join, headers.items())
+        text = "\r\n".join(lines)
+        if not text.count("\n") == text.count("\r") == len(headers):
+            raise ValueError("a response header contains a line break")
+        self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
+        return text.encode(errors="surrogateescape")
+
+    async def write_chunk(self, data: bytes) -> None:
+        """Writes part of a streamed response, and waits while the client is not reading."""
+        if self.transport.is_closing():
+            raise ConnectionResetError("the client has disconnected")
+        if self.unsent == CHUNKED:
+            data = data and b"%x\r\n%b\r\n" % (len(data), data)
+        elif self.unsent is not None:
+            data = data[: self.unsent]
+            self.unsent -= len(data)
+        if data:
+            self.transport.write(data)
+        if self._channel.writable is not None:
+            await self._channel.writable.wait()
+
+
+def _parse_query(text: str) -> MultiDict[str]:
+    pairs = [each.partition("=")[::2] for each in text.split("&") if each]
+    if "%" in text or "+" in text:
+        pairs = [(unquote_plus(name), unquote_plus(value)) for name, value in pairs]
+    return MultiDict(pairs)
+
+
+_NO_QUERY: Final = _parse_query("")
+
+
+async def start_stream(request: web.Request, response: web.StreamResponse) -> WriteChunk:
+    """Sends a response's headers, and returns a function that writes its body. The body ends when
+    the handler returns."""
+    own: object = request
+    if not isinstance(own, Request):  # after a WebSocket handshake, aiohttp has the connection
+        await response.prepare(request)
+        return response.write
+    await request.app.on_response_prepare.send(request, response)
+    send(own.transport, own.encode_head(response, response.content_length), b"")
+    return own.write_chunk
+
+
+def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray) -> None:
+    """Writes a response with the current date. A large body is not copied."""
+    date = _date_line(int(time.time()))
+    if len(body) <= SMALL_BYTES:
+        transport.write(b"".join((head, date, body)))
+    else:
+        transport.write(head + date)
+        transport.write(body)
+
+
+@lru_cache(maxsize=1)
+def _date_line(second: int) -> bytes:
+    return f"\r\nDate: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
