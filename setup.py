@@ -47,9 +47,10 @@ COMPILED = {
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
     "kvstore/extensions/consul": "body_fields change_index check_definitions "
-    "check_states nodes view",
+    "check_states kv kv_operations nodes request response view",
+    "kvstore/frontends/http": "connection fast_path messages request_head",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
-    "kvstore/extensions/consul/model": "services",
+    "kvstore/extensions/consul/model": "keys services",
     "kvstore/model": "foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups selection service",

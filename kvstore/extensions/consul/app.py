@@ -116,8 +116,8 @@ class Router(HttpApi):
 
     async def _respond(self, request: web.Request) -> web.StreamResponse:
         raw, _, query = request.raw_path.partition("?")
-        clean = re.sub("/{2,}", "/", raw)
-        if clean != raw:
+        if "//" in raw:
+            clean = re.sub("/{2,}", "/", raw)
             location = f"{clean}?{query}" if query else clean
             return web.Response(
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
@@ -132,15 +132,16 @@ class Router(HttpApi):
             raise ApiError(
                 HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint"
             )
-        allowed = {"Allow": ",".join(["OPTIONS", *methods])}
-        if request.method == "OPTIONS":
-            return web.Response(headers=allowed)
         handler = methods.get(request.method)
         if handler is None:
+            allowed = {"Allow": ",".join(["OPTIONS", *methods])}
+            if request.method == "OPTIONS":
+                return web.Response(headers=allowed)
             text = f"method {request.method} not allowed"
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         req = ConsulRequest(request, name, self._context.authenticator.require_user)
-        self._check(req)
+        if query:
+            self._check(req)
         # As in Consul, the status is public.
         if not path.startswith("status/"):
             await req.authenticate(self._context.authenticator)
@@ -158,14 +159,15 @@ class Router(HttpApi):
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""
-        methods = self._exact.get(unquote(path))
+        methods = self._exact.get(unquote(path) if "%" in path else path)
         if methods is not None:
             return methods, ""
         start = path[: path.rfind("/") + 1]
         while start:
             methods = self._prefixed.get(start)
             if methods is not None:
-                return methods, unquote(path[len(start) :], errors="surrogateescape")
+                name = path[len(start) :]
+                return methods, unquote(name, errors="surrogateescape") if "%" in name else name
             start = start[: start.rstrip("/").rfind("/") + 1]
         return {}, ""
 

@@ -90,15 +90,30 @@ class KeyWatches:
         req: ConsulRequest,
         ranges: Ranges,
         build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
+        *,
+        stale: bool = False,
     ) -> ConsulResult:
         """Returns the response from `build` with its index, first blocking for a change if the
         client's index is current.
 
-        If nothing changed, the response has the client's index.
+        If nothing changed, the response has the client's index. `stale` is whether `build` reads
+        the local state.
         """
-        changed = not req.index or await self.wait_for_change(req.index, ranges, req.wait_s)
-        if req.index:
-            await req.authenticate(self._authenticator)
+        if not req.index:
+            node = self._node
+            revision, built = await build()
+            return ConsulResult(
+                built.value,
+                built.index or revision,
+                built.status,
+                built.body,
+                built.content_type,
+                built.headers,
+                built.is_current or (lambda: node.revision == revision),
+                None if stale else node.linearize,
+            )
+        changed = await self.wait_for_change(req.index, ranges, req.wait_s)
+        await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build)
         if result.index is not None and result.index > req.index:
             return result

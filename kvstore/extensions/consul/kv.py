@@ -52,26 +52,31 @@ class KvEndpoints:
         if req.has("keys") or req.has("recurse"):
             build = self._names if req.has("keys") else self._tree
             scope = self._store.scope(key, tree=True)
-            return await self._watches.blocking_query(req, scope, lambda: build(req, key))
+            return await self._watches.blocking_query(
+                req, scope, lambda: build(req, key), stale=req.has("stale")
+            )
         req.require_name("key name")
         self._store.permit(key)
-        scope = self._store.scope(key, tree=False)
-        return await self._watches.blocking_query(req, scope, lambda: self._one(req, key))
+        scope = self._store.scope(key, tree=False) if req.index else ()
+        return await self._watches.blocking_query(
+            req, scope, lambda: self._one(req, key), stale=req.has("stale")
+        )
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        revision, entries = await self._store.key(key, stale=req.has("stale"))
+        revision, entries, is_current = await self._store.key(key, stale=req.has("stale"))
         if not entries:
             return revision, _MISSING
         (entry,) = entries
         if req.has("raw"):
-            return revision, ConsulResult(
-                index=entry.modified, body=entry.value, content_type="text/plain", headers=_SANDBOX
-            )
-        return revision, ConsulResult([entry.to_json()], entry.modified)
+            result = ConsulResult(body=entry.value, content_type="text/plain", headers=_SANDBOX)
+        else:
+            result = ConsulResult([entry.to_json()])
+        result.index, result.is_current = entry.modified, None if req.index else is_current
+        return revision, result
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         with self._store.read_budget() as take:
-            revision, entries = await self._store.tree(prefix, take, stale=req.has("stale"))
+            revision, entries, _ = await self._store.tree(prefix, take, stale=req.has("stale"))
             if not entries:
                 return revision, _MISSING
             rows = [entry.to_json() async for entry in time_sliced(entries)]
@@ -79,7 +84,7 @@ class KvEndpoints:
 
     async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         with self._store.read_budget() as take:
-            revision, entries = await self._store.names(prefix, take, stale=req.has("stale"))
+            revision, entries, _ = await self._store.names(prefix, take, stale=req.has("stale"))
             if not entries and prefix:
                 return revision, _MISSING
             separator = req.text("separator") or req.text("seperator")
@@ -140,14 +145,16 @@ def _key(req: ConsulRequest) -> bytes:
 
 def _exclude(req: ConsulRequest, *names: str) -> None:
     """Rejects a request that has more than one of the given parameters."""
-    if sum(map(req.has, names)) > 1:
+    if req.query and sum(map(req.has, names)) > 1:
         query = "&".join(f"{name}={value}" for name, value in sorted(req.request.query.items()))
         raise ApiError(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {query}")
 
 
 def _number(req: ConsulRequest, name: str) -> int:
     """Parses an unsigned 64-bit parameter, which defaults to 0."""
-    text = req.text(name, "0")
+    if not req.has(name):
+        return 0
+    text = req.text(name)
     if not (text.isascii() and text.isdigit() and len(text) <= 40):
         reason = "invalid syntax"
     elif int(text) > _NUMBER_MAX:

@@ -52,8 +52,11 @@ from kvstore.extensions.consul.response import bytes_of, to_api_error
 from kvstore.extensions.consul.storage import (
     Ranges,
     kv_prefix,
+    peek_values,
     read_ranges,
+    read_values,
     readable,
+    stored_value,
     unchanged_since,
     write,
 )
@@ -89,6 +92,8 @@ class ReadResult(NamedTuple):
 
     revision: int
     entries: Sequence[ConsulEntry]
+    is_current: Callable[[], bool] | None = None
+    """Returns whether a single key is unchanged in the local state."""
 
 
 class ExtraOperations(Protocol):
@@ -173,11 +178,18 @@ class KeyStore:
 
     async def key(self, key: bytes, *, stale: bool = False) -> ReadResult:
         """Reads one key. The result is empty if it does not exist."""
-        self.permit(key)
-        revision, responses = await read_ranges(self._node, _parts(self._prefix, key), stale=stale)
+        parts, node = _parts(self._prefix, key), self._node
+        revision, values = await read_values(node, parts, stale=stale)
         self.permit(key)  # the read may have caught up with a change to users
-        entry = _found(key, responses).entry
-        return ReadResult(revision, () if entry is None else (entry,))
+        entry, versions = assemble_entry(key, *values).entry, _versions(values)
+
+        def is_current() -> bool:
+            nonlocal revision
+            if node.revision != revision and _versions(peek_values(node, parts) or []) == versions:
+                revision = node.revision
+            return node.revision == revision
+
+        return ReadResult(revision, () if entry is None else (entry,), is_current)
 
     async def tree(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
         """Returns the entries with a prefix that the client may read, sorted by key."""
@@ -214,7 +226,7 @@ class KeyStore:
                 locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
             for kv in self._readable(kvs):
                 key = kv.key[cut:]
-                found[key] = assemble_entry(key, _pair(kv), notes.get(key), locks.get(key))
+                found[key] = assemble_entry(key, stored_value(kv), notes.get(key), locks.get(key))
         return at, found
 
     async def _read_auxiliary(
@@ -222,7 +234,7 @@ class KeyStore:
     ) -> dict[bytes, StoredValue]:
         pairs: dict[bytes, StoredValue] = {}
         async for _, kvs in self._pages(start + prefix, charge, revision=revision):
-            pairs.update((kv.key[len(start) :], _pair(kv)) for kv in kvs)
+            pairs.update((kv.key[len(start) :], stored_value(kv)) for kv in kvs)
         return pairs
 
     async def _pages(
@@ -265,10 +277,7 @@ class KeyStore:
 
         async def attempt() -> tuple[int, KvOutcome]:
             nonlocal linearizable
-            with self.read_budget() as charge:
-                revision, pending = await self._read_state(
-                    operations, charge, stale=not linearizable
-                )
+            revision, pending = await self._read_state(operations, stale=not linearizable)
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
@@ -324,6 +333,8 @@ class KeyStore:
 
     def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
         denied: list[tuple[int, PreconditionError]] = []
+        if not self._node.users.state.enabled:
+            return denied
         has_rules = self._authorizer.rules is not None
         for position, each in enumerate(operations):
             if has_rules and each.verb.startswith("get"):
@@ -336,7 +347,7 @@ class KeyStore:
         return denied
 
     async def _read_state(
-        self, operations: Sequence[KvOperation], charge: ChargeBytes, *, stale: bool
+        self, operations: Sequence[KvOperation], *, stale: bool
     ) -> tuple[int, PendingKeys]:
         """Reads all the state that the operations refer to."""
         keys = list({each.key: None for each in operations if each.verb not in TREES})
@@ -344,20 +355,26 @@ class KeyStore:
         cleared = list({each.key: None for each in operations if each.verb == "delete-tree"})
         prefixes = [start + key for key in cleared for start in (NOTES, LOCKS)]
         prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
-        requests = [part for key in keys for part in _parts(self._prefix, key)]
-        requests += [RangeRequest(key=SESSIONS + bytes_of(each)) for each in sessions]
-        requests += [
-            RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
-            for each in prefixes
-        ]
-        revision, responses = await read_ranges(self._node, requests, stale=stale)
-        rest = iter(responses)
-        found = {key: _found(key, [next(rest), next(rest), next(rest)]) for key in keys}
+        parts = [part for key in keys for part in _parts(self._prefix, key)]
+        parts += [SESSIONS + bytes_of(each) for each in sessions]
+        if prefixes:
+            requests = [RangeRequest(key=each) for each in parts]
+            requests += [
+                RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
+                for each in prefixes
+            ]
+            revision, responses = await read_ranges(self._node, requests, stale=stale)
+            values = [stored_value(each.kvs[0]) if each.kvs else None for each in responses]
+        else:
+            revision, values = await read_values(self._node, parts, stale=stale)
+        rest = iter(values)
+        found = {key: assemble_entry(key, next(rest), next(rest), next(rest)) for key in keys}
         parsed_sessions = {each: _session(next(rest)) for each in sessions}
-        auxiliary_prefixes = {each for each in prefixes if next(rest).kvs}
-        for each in operations:
-            if each.verb == "get-tree":
-                found.update((await self._tree(each.key, charge, revision=revision))[1])
+        auxiliary_prefixes = {each for each in prefixes if next(rest)}
+        if trees := [each.key for each in operations if each.verb == "get-tree"]:
+            with self.read_budget() as charge:
+                for tree in trees:
+                    found.update((await self._tree(tree, charge, revision=revision))[1])
         found = {key: self._without_undeletable(key, each) for key, each in found.items()}
         live_sessions = {
             id_: session for id_, session in parsed_sessions.items() if session is not None
@@ -369,6 +386,8 @@ class KeyStore:
     def _without_undeletable(self, key: bytes, found: StoredEntry) -> StoredEntry:
         """Omits a metadata key or lock key that the client may not delete. Such keys outlive the
         value and are then ignored."""
+        if not (found.note or found.lock):
+            return found
         note = found.note if self._may_write(NOTES + key) else 0
         lock = found.lock if self._may_write(LOCKS + key) else 0
         return found._replace(note=note, lock=lock)
@@ -378,21 +397,16 @@ class KeyStore:
         return permissions is None or permissions.writable.covers(key, end)
 
 
-def _parts(prefix: bytes, key: bytes) -> list[RangeRequest]:
-    return [RangeRequest(key=start + key) for start in (prefix, NOTES, LOCKS)]
+def _parts(prefix: bytes, key: bytes) -> list[bytes]:
+    return [prefix + key, NOTES + key, LOCKS + key]
 
 
-def _found(key: bytes, responses: Sequence[RangeResponse]) -> StoredEntry:
-    value, note, lock = (_pair(each.kvs[0]) if each.kvs else None for each in responses)
-    return assemble_entry(key, value, note, lock)
+def _versions(values: Sequence[StoredValue | None]) -> list[int]:
+    return [0 if each is None else each.modified for each in values]
 
 
-def _pair(kv: Any) -> StoredValue:
-    return StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
-
-
-def _session(result: RangeResponse) -> Session | None:
-    return Session.read(result.kvs[0].value) if result.kvs else None
+def _session(stored: StoredValue | None) -> Session | None:
+    return None if stored is None else Session.read(stored.value)
 
 
 def _as_of(revision: int, outcome: KvOutcome) -> KvOutcome:

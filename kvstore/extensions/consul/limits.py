@@ -63,6 +63,8 @@ INLINE_RENDER_INSTANCES_MAX: Final = 50
 VALUE_BYTES_MAX: Final = 512 * 1024
 """Maximum size of a KV value."""
 TXN_OPERATIONS_MAX: Final = 128
+INLINE_READ_KEYS_MAX: Final = 32
+"""More keys than this are read in time slices."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
 PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -38,6 +38,7 @@ class ConsulRequest:
         "index",
         "name",
         "permissions",
+        "query",
         "request",
         "token",
         "wait_s",
@@ -54,14 +55,15 @@ class ConsulRequest:
         self._body: bytes | None = None
         """The body, cached because the request may later be forwarded to another datacenter."""
         self.request = request
+        self.query = request.query
         self.name = name
         """The decoded rest of the path after the route. May contain slashes."""
         self.token = _token(request)
         self.permissions: UserPermissions | None = None
         """The client's permissions; None means unrestricted. Refreshed after waiting."""
-        self.index = self.number("index", "Invalid index")
+        self.index = self.number("index", "Invalid index") if self.query else 0
         """The client's `?index`; with 0 the request does not block."""
-        self.wait_s = _with_jitter(self._wait())
+        self.wait_s = _with_jitter(self._wait()) if self.query else limits.WAIT_DEFAULT_S
         """Maximum time that a blocking query waits for a change."""
 
     @property
@@ -69,8 +71,7 @@ class ConsulRequest:
         """The client's IP address, or "" if the client is on this host."""
         transport = self.request.transport
         name = transport.get_extra_info("peername") if transport is not None else None
-        address = address_of(str(name[0])) if isinstance(name, tuple) else None
-        return "" if address is None or address.is_loopback else str(address)
+        return _remote_address(name[0]) if isinstance(name, tuple) else ""
 
     async def authenticate(self, authenticator: HttpAuthenticator) -> None:
         """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
@@ -88,18 +89,18 @@ class ConsulRequest:
 
     def has(self, name: str) -> bool:
         """Returns whether a parameter is present. Most Consul flags ignore their value."""
-        return name in self.request.query
+        return name in self.query
 
     def text(self, name: str, default: str = "") -> str:
-        return self.request.query.get(name, default)
+        return self.query.get(name, default)
 
     def values(self, name: str) -> Sequence[str]:
         """Returns all values of a repeatable parameter."""
-        return self.request.query.getall(name, ())
+        return self.query.getall(name, ())
 
     def number(self, name: str, error_message: str) -> int:
         """Parses a non-negative integer parameter, which defaults to 0."""
-        number = parse_unsigned(self.text(name) or "0", digits=20)
+        number = parse_unsigned(text, digits=20) if (text := self.text(name)) else 0
         if number is None:
             raise ApiError(HTTPStatus.BAD_REQUEST, error_message)
         return number
@@ -146,6 +147,12 @@ class ConsulRequest:
     async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
         return note_body(_as_object(await self.json(error_prefix), error_prefix))
+
+
+@lru_cache(maxsize=4096)
+def _remote_address(host: str) -> str:
+    address = address_of(host)
+    return "" if address is None or address.is_loopback else str(address)
 
 
 def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:

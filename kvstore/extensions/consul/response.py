@@ -18,6 +18,7 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
 from kvstore.frontends.http.authentication import TOKEN_ERRORS
 from kvstore.frontends.http.fast_path import offer
 from kvstore.frontends.http.headers import accepts_gzip
+from kvstore.frontends.http.messages import make_response
 from kvstore.frontends.http.replays import Barrier
 from kvstore.registry.service import RegistryService
 
@@ -26,6 +27,7 @@ DENIED: Final = (
     "X-Consul-Token"
 )
 _COMMON_HEADERS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
+_COMPACT: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False)
 DENY_BY_DEFAULT: Final = {"X-Consul-Default-Acl-Policy": "deny"}
 """Replaces the common header while authentication is enabled."""
 
@@ -55,9 +57,9 @@ class SharedBody:
         return self._zipped
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ConsulResult:
-    """The result of a handler."""
+    """The result of a handler. Requests share results, so do not modify one."""
 
     value: Any = None
     """Serialized as JSON unless `body` is set."""
@@ -104,19 +106,18 @@ async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool)
     content = result.body
     if content is None:
         content = json_body(result.value, pretty=req.has("pretty"))
-    shared = content if isinstance(content, SharedBody) else SharedBody(content)
-    body = shared.raw
+    body = content.raw if isinstance(content, SharedBody) else content
     if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
-        body = await shared.zipped()
+        body = await (content if isinstance(content, SharedBody) else SharedBody(body)).zipped()
         headers["Content-Encoding"] = "gzip"
-    return web.Response(status=result.status, body=body, headers=headers)
+    return make_response(req.request, result.status, headers, body)
 
 
 def json_text(value: Any, *, pretty: bool) -> str:
     """Serializes a value in Consul's JSON style."""
     if pretty:
         return json.dumps(value, indent=4, ensure_ascii=False)
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    return _COMPACT.encode(value)
 
 
 def json_body(value: Any, *, pretty: bool) -> bytes:

@@ -9,9 +9,11 @@ from typing import Any
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.extensions.consul.model.keys import StoredValue
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
     LeaseGrantRequest,
@@ -51,6 +53,30 @@ async def read_ranges(
     result: ReadResult = await awaited(lambda done: node.read_txn(request, stale, done))
     found = TxnResponse.FromString(result.body).responses
     return result.revision, [each.response_range for each in found]
+
+
+def peek_values(node: Node, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
+    """Like a stale `read_values` that does not wait. Returns None if it would have to."""
+    found = node.runtime.core.peek(keys)
+    if found is None:
+        return None
+    return [None if each is None else stored_value(KeyValue.FromString(each)) for each in found]
+
+
+async def read_values(
+    node: Node, keys: Sequence[bytes], *, stale: bool = False
+) -> tuple[int, list[StoredValue | None]]:
+    """Like `read_ranges`, for single keys."""
+    if not stale:
+        await node.linearize()
+    if len(keys) <= limits.INLINE_READ_KEYS_MAX and (values := peek_values(node, keys)) is not None:
+        return node.revision, values
+    revision, found = await read_ranges(node, [RangeRequest(key=each) for each in keys], stale=True)
+    return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
+
+
+def stored_value(kv: Any) -> StoredValue:
+    return StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
 def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:

@@ -64,10 +64,14 @@ class HttpAuthenticator:
         token, or UNAVAILABLE if this member cannot verify it. Call it again after a long wait,
         during which the token may have expired. With `acl`, ACL tokens are accepted too.
         """
-        caller = self.caller(request, token)
+        transport = request.transport
+        user = None if transport is None else certificate_user(transport)
+        caller = CallerInfo({"authorization": token} if token else {}, "", None, user)
         if (exchange := exchange_of(request)) is not None:
             exchange.is_authorized = None
-        principal = await self._authenticator.wait(caller, acl=acl)
+        principal = None
+        if token or user is not None or self._authenticator.auth.enabled:
+            principal = await self._authenticator.wait(caller, acl=acl)
         if (
             principal is not PRINCIPAL.get()
         ):  # a modified context costs about 500 bytes per waiting request
@@ -85,6 +89,8 @@ class HttpAuthenticator:
         user, role or token has changed."""
         if self._authenticator.auth is not auth:
             return False
+        if not auth.enabled:
+            return True
         find = self._authenticator.find_with_acl if acl else self._authenticator.find
         try:
             found = find(caller)

@@ -11,7 +11,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextvars import Context
-from http import HTTPStatus
 from typing import Final, NamedTuple, cast
 
 from aiohttp import HttpVersion11, web
@@ -245,9 +244,7 @@ class HttpConnection(asyncio.Protocol):
                     await hook(public, response)
             is_reusable = self._finish(request, response)
             del response
-            if request.content.is_eof():
-                request.content.read_nowait()
-            else:
+            if request.content.left or not request.content.is_eof():
                 is_reusable &= await self._drain(request)
         except Exception:
             _LOG.exception("cannot send an HTTP response; please report this error")
@@ -286,7 +283,7 @@ class HttpConnection(asyncio.Protocol):
         head = request.encode_head(response, len(body))
         send(self._transport, head, body if request.unsent else b"")
         if request.exchange is not None:
-            is_plain = response.status == HTTPStatus.OK and "Set-Cookie" not in response.headers
+            is_plain = response.status == 200 and "Set-Cookie" not in response.headers
             self._fast.record(
                 request.exchange, head if is_plain else b"", body, len(self._head.raw)
             )

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from email.utils import formatdate
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 from urllib.parse import unquote_plus
 
 from aiohttp import HttpVersion10, HttpVersion11, web
@@ -21,6 +21,7 @@ from aiohttp.typedefs import Middleware
 from multidict import MultiDict
 from yarl import URL
 
+from kvstore.frontends.http.fast_path import Exchange
 from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
 from kvstore.frontends.http.request_head import (
     CHUNKED,
@@ -139,15 +140,28 @@ class Body:
         channel.take(end + 1)
 
 
-class Request(dict[object, Any]):
-    """A request whose head has been received. As in aiohttp, handlers store values in it."""
+class Response:
+    """The part of `aiohttp.web.Response` that most responses need."""
 
-    match_info: Mapping[str, str]
-    exchange: Any = None
-    """See `kvstore.frontends.http.fast_path`."""
-    is_responding = False
-    unsent: int | None = 0
-    """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
+    __slots__ = ("body", "headers", "status")
+
+    def __init__(self, status: int, headers: dict[str, str], body: bytes) -> None:
+        self.status = status
+        self.headers = headers
+        self.body = body
+
+
+def make_response(
+    request: object, status: int, headers: dict[str, str], body: bytes
+) -> web.Response:
+    """Returns a response in less time than aiohttp takes. Header names must be capitalized."""
+    if isinstance(request, Request):
+        return cast("web.Response", Response(status, headers, body))
+    return web.Response(status=status, headers=headers, body=body)
+
+
+class Request:
+    """A request whose head has been received. As in aiohttp, handlers store values in it."""
 
     def __init__(
         self, app: web.Application, channel: Channel, line: bytes, head: RequestHead
@@ -157,7 +171,7 @@ class Request(dict[object, Any]):
         self.transport = channel.transport
         self.secure = channel.secure
         self.method, self.raw_path, is_old = parse_line(line)
-        self.version = HttpVersion10 if is_old else HttpVersion11
+        self._is_old = is_old
         self.keep_alive = "close" not in head.connection
         if is_old:
             self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
@@ -168,6 +182,25 @@ class Request(dict[object, Any]):
         self.content = Body(channel, head.body_bytes)
         self._path, _, self._query = self.raw_path.partition("#")[0].partition("?")
         self.query = _parse_query(self._query) if self._query else _NO_QUERY
+        self.match_info: Mapping[str, str] = _NO_QUERY
+        self.exchange: Exchange | None = None
+        self.is_responding = False
+        self.unsent: int | None = 0
+        """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
+        self._values: dict[object, Any] = {}
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._values
+
+    def __getitem__(self, key: object) -> Any:
+        return self._values[key]
+
+    def __setitem__(self, key: object, value: Any) -> None:
+        self._values[key] = value
+
+    @property
+    def version(self) -> object:
+        return HttpVersion10 if self._is_old else HttpVersion11
 
     @property
     def rel_url(self) -> URL:
@@ -182,10 +215,10 @@ class Request(dict[object, Any]):
         pairs = (each.partition("=") for each in self.headers.get("Cookie", "").split(";"))
         return {name.strip(): value.strip().strip('"') for name, equals, value in pairs if equals}
 
-    def encode_head(self, response: web.StreamResponse, length: int | None) -> bytes:
+    def encode_head(self, response: Any, length: int | None) -> bytes:
         """Returns the status line and the headers, for `send`, and sets `unsent`."""
-        headers, is_old = response.headers, self.version is HttpVersion10
-        if response.status in _WITHOUT_BODY:
+        headers, status, is_old = response.headers, int(response.status), self._is_old
+        if status in _WITHOUT_BODY:
             length = 0
         elif length is not None:
             headers["Content-Length"] = str(length)
@@ -197,15 +230,14 @@ class Request(dict[object, Any]):
             headers["Content-Type"] = "application/octet-stream"
         if self.keep_alive == is_old:
             headers["Connection"] = "keep-alive" if is_old else "close"
-        for cookie in response.cookies.values():
-            headers.add("Set-Cookie", cookie.OutputString())
-        lines = [f"HTTP/1.{self.version.minor} {response.status} {response.reason}"]
-        lines += map(": ".join, headers.items())
-        text = "\r\n".join(lines)
+        if not isinstance(response, Response):
+            for cookie in response.cookies.values():
+                headers.add("Set-Cookie", cookie.OutputString())
+        text = "\r\n".join([_status_line(status, is_old), *map(": ".join, headers.items())])
         if not text.count("\n") == text.count("\r") == len(headers):
             raise ValueError("a response header contains a line break")
         self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
-        return text.encode(errors="surrogateescape")
+        return text.encode("utf-8", "surrogateescape")
 
     async def write_chunk(self, data: bytes) -> None:
         """Writes part of a streamed response, and waits while the client is not reading."""
@@ -252,6 +284,11 @@ def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray
     else:
         transport.write(head + date)
         transport.write(body)
+
+
+@lru_cache
+def _status_line(status: int, is_old: bool) -> str:
+    return f"HTTP/1.{0 if is_old else 1} {status} {web.Response(status=status).reason}"
 
 
 @lru_cache(maxsize=1)

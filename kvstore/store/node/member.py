@@ -258,6 +258,14 @@ class MemberCore:
         else:
             self.jobs.add(read)
 
+    def peek(self, keys: Sequence[bytes]) -> list[bytes | None] | None:
+        """Returns the encoded KeyValue of each key in the local state, at once. Returns None if the
+        store is closed or about to be replaced."""
+        if self._stopped or self.jobs.paused:
+            return None
+        with self.machine.peek() as view:
+            return [view.previous(key, view.revision) for key in keys]
+
     def _confirmed(self, read: Read, error: EtcdError | None) -> None:
         if error is None:
             self.jobs.add(read)
