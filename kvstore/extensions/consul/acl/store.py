@@ -62,11 +62,19 @@ _NAMES: Final = {
     "policy": re.compile(r"(?=.{1,128}$)[\w-]+(/[\w-]*)?", re.ASCII),
     "role": re.compile(r"[\w-]{1,256}", re.ASCII),
 }
+_NAME_FIELD: Final = '"Name": "'
 _IDENTITY_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
 
 
 def _name_alias(kind: str, name: str) -> str:
     return f"{kind} name/{name.lower()}"
+
+
+def _name_of(record: AclRecord) -> str:
+    """Returns the name of a role or policy without parsing its rules, which can be large. Quotes
+    in JSON strings are escaped, so only the field itself matches."""
+    start = record.document.index(_NAME_FIELD) + len(_NAME_FIELD)
+    return record.document[start : record.document.index('"', start)]
 
 
 def _builtin_policy(id_: str, name: str, access: Access, description: str) -> AclRecord:
@@ -134,7 +142,7 @@ class AclStore:
             fields["SecretID"] = secret
         for linked in filter(None, map(self._get, record.links)):
             linked_kind, _, linked_id = linked.key.partition("/")
-            link = {"ID": linked_id, "Name": json.loads(linked.document)["Name"]}
+            link = {"ID": linked_id, "Name": _name_of(linked)}
             fields.setdefault(LINK_FIELDS[linked_kind], []).append(link)
         if record.expires_ms:
             fields["ExpirationTime"] = rfc3339(record.expires_ms)

@@ -8,11 +8,13 @@ without needs has no access to any key.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 from zlib import crc32
 
 import msgpack
@@ -21,7 +23,10 @@ from kvstore.errors import Code, EtcdError
 
 ACL_CONFLICT: Final = EtcdError(Code.ABORTED, "kvstore: the ACL record changed concurrently; retry")
 _SHARDS: Final = 256
-_RULE_SETS_CACHED: Final = 4096
+_RULE_SETS_CACHED: Final = 64
+"""The number of rule sets that are kept while unused. Each can take a megabyte."""
+_COPIED_BYTES_MAX: Final = 1024
+"""Larger policies are shared among the rule sets of their tokens."""
 
 
 class Access(IntEnum):
@@ -48,15 +53,26 @@ class Rule(NamedTuple):
 class RuleSet:
     """The merged rules of a token. Whatever no rule allows is denied."""
 
-    def __init__(self, rules: Iterable[Rule]) -> None:
+    def __init__(self, rules: Iterable[Rule], shared: tuple[RuleSet, ...] = ()) -> None:
+        """The rules of `shared` also apply, without being copied."""
+        self._shared = shared
         self._access = {each[:3]: each.access for each in sorted(rules)}
+        self._not_writable = [key for key, access in self._access.items() if access != Access.WRITE]
         lengths = {len(name) for _, name, is_prefix in self._access if is_prefix}
         self._prefix_lengths = sorted(lengths, reverse=True)
-        self.can_write = Access.WRITE in self._access.values()
+        self.can_write: bool = Access.WRITE in self._access.values() or any(
+            each.can_write for each in shared
+        )
 
     def match(self, resource: str, name: bytes, *, exact: bool = True) -> tuple[float, int]:
         """Returns how specific the applicable rule is, and its access. A rule for the exact name
         takes precedence over the longest prefix."""
+        best = self._own_match(resource, name, exact)
+        for each in self._shared:
+            best = max(best, each.match(resource, name, exact=exact))
+        return best
+
+    def _own_match(self, resource: str, name: bytes, exact: bool) -> tuple[float, int]:
         if exact and (access := self._access.get((resource, name, False))):
             return float("inf"), access
         for length in self._prefix_lengths:
@@ -70,17 +86,35 @@ class RuleSet:
         """Returns whether the rules grant at least `access`."""
         if access != Access.WRITE_PREFIX:
             return access <= self.match(resource, name)[1] < Access.DENY
-        return self.match(resource, name, exact=False)[1] == Access.WRITE and all(
-            granted == Access.WRITE
-            for (kind, each, _), granted in self._access.items()
-            if kind == resource and each.startswith(name)
+        return all(
+            self.match(resource, each, exact=not is_prefix)[1] == Access.WRITE
+            for _, each, is_prefix in ((resource, name, True), *self._restrictions(resource, name))
         )
+
+    def _restrictions(self, resource: str, prefix: bytes) -> Iterator[tuple[str, bytes, bool]]:
+        """Yields the rules under a prefix that do not grant WRITE themselves."""
+        start, end = (
+            find(self._not_writable, (resource, prefix), key=lambda k: (k[0], k[1][: len(prefix)]))
+            for find in (bisect_left, bisect_right)
+        )
+        yield from self._not_writable[start:end]
+        for each in self._shared:
+            yield from each._restrictions(resource, prefix)
+
+
+_RULE_SETS_IN_USE: Final = WeakValueDictionary[frozenset[bytes], RuleSet]()
 
 
 @lru_cache(maxsize=_RULE_SETS_CACHED)
 def _merged(encoded: frozenset[bytes]) -> RuleSet:
     """Tokens with the same rules share one object, and therefore cached responses."""
-    return RuleSet(Rule(*rule) for each in encoded for rule in msgpack.unpackb(each))
+    if (merged := _RULE_SETS_IN_USE.get(encoded)) is None:
+        large = {each for each in encoded if len(each) > _COPIED_BYTES_MAX and len(encoded) > 1}
+        merged = _RULE_SETS_IN_USE[encoded] = RuleSet(
+            (Rule(*rule) for each in encoded - large for rule in msgpack.unpackb(each)),
+            tuple(_merged(frozenset((each,))) for each in large),
+        )
+    return merged
 
 
 class AclRecord(NamedTuple):
