@@ -34,6 +34,7 @@ from kvstore.frontends.http.cross_origin import READ_METHODS
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.server import PORT
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.users import AuthState
 
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST)
 _RULES: Final[list[AuditRules]] = declared("audit_rules")
@@ -73,7 +74,7 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
             if (event.kind is not None or event.recorded) and (exchange := exchange_of(request)):
                 exchange.is_current = None  # the fast path would not record the next one
             if not event.recorded:
-                _record(log, event, request, status, auth_enabled=authenticator.auth.enabled)
+                _record(log, event, request, status, authenticator.auth)
             event.body = None
         return response
 
@@ -81,7 +82,7 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
 
 
 def _record(
-    log: AuditLog, event: AuditedRequest, request: web.Request, status: int, *, auth_enabled: bool
+    log: AuditLog, event: AuditedRequest, request: web.Request, status: int, auth: AuthState
 ) -> None:
     """`status` is 0 if there was no response."""
     result = _result(event, status)
@@ -100,7 +101,7 @@ def _record(
     if event.error is not None:
         fields["error"] = error_text(event.error)
     actor = actor_of(event.api, event.peer, PRINCIPAL.get())
-    anonymous = auth_enabled and PRINCIPAL.get() is None
+    anonymous = auth.is_anonymous(PRINCIPAL.get())
     log.record(event.kind or DENIED, actor, event.operation, result, fields, anonymous=anonymous)
 
 

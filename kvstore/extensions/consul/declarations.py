@@ -37,6 +37,11 @@ _ROUTES: Final = {
     "PUT /v1/catalog/deregister": (
         "datacenter=Datacenter node=Node service_id=ServiceID check=CheckID"
     ),
+    "PUT /v1/acl/(token|role|policy)(/.*)?": (
+        "name=Name policies[]=Policies.ID,Policies.Name roles[]=Roles.ID,Roles.Name"
+        " service_identities[]=ServiceIdentities.ServiceName"
+        " node_identities[]=NodeIdentities.NodeName"
+    ),
     "PUT /v1/session/create": "name=Name behavior=Behavior ttl=TTL",
     "(POST|PUT) /v1/query(/.*)?": "name=Name target_service=Service.Service",
     "PUT /v1/event/fire/.*": "node_filter=?node service_filter=?service tag_filter=?tag",

@@ -174,15 +174,16 @@ class Authenticator:
     ) -> Principal | None:
         """Like `find`, but also accepts ACL tokens. Only for APIs that enforce their rules."""
         secret = _token_in(source.metadata)
-        if secret is None and (principal := self.find(source)) is not None:
-            return principal
+        certified = self.find(source) if secret is None else None
+        if certified is not None and certified.user in self.auth.users:
+            return certified
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
         token = self.auth.acl.get(alias_of(secret) if secret else ANONYMOUS_ALIAS)
         if token is not None and not 0 < token.expires_ms <= self._node.wall_ms():
             return Principal(AuthMethod.ACL, token.key, token.created)
         if secret in (None, ANONYMOUS_SECRET):
-            return None
+            return certified
         try:
             return self.find(source, caught_up=caught_up)
         except EtcdError as error:

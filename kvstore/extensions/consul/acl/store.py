@@ -175,7 +175,7 @@ class AclStore:
         if is_new and kind == "token":
             fields["SecretID"] = _new_uuid("SecretID", fields)
         rules, warning = await self._rules_of(kind, fields)
-        for _ in range(limits.ACL_WRITE_ATTEMPTS):
+        for attempt in range(limits.ACL_WRITE_ATTEMPTS):
             await self._node.linearize()
             before = self.find(kind, id_)
             if is_new and (before is not None or self._with_alias(alias_of(id_))):
@@ -189,8 +189,10 @@ class AclStore:
                 record = self._token(record, document, fields, before, importing=importing)
             else:
                 record = self._named(record, document, importing=importing)
-            if await self._put(record._replace(document=json.dumps(document))):
-                stored = self._get(record.key) or record._replace(document=json.dumps(document))
+            record = record._replace(document=json.dumps(document))
+            # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
+            if await self._put(record, [] if attempt else self._expired()):
+                stored = self._get(record.key) or record
                 result = self.render(stored, fields.get("SecretID") or HIDDEN)
                 return {**result, "Warning": warning} if warning else result
         raise ACL_CONFLICT
@@ -207,7 +209,7 @@ class AclStore:
                 return
         raise ACL_CONFLICT
 
-    async def _put(self, record: AclRecord) -> bool:
+    async def _put(self, record: AclRecord, expired: Sequence[AclRecord]) -> bool:
         """Writes a record that was validated against the local state, and removes expired tokens.
         Returns False if that state is outdated."""
         table = self._users.state.acl
@@ -220,7 +222,7 @@ class AclStore:
         replaced = [each for each in (before, table.get(record.alias)) if each is not None]
         if not record.key.startswith("token/") or (before and before.alias == record.alias):
             replaced = []
-        removed = {each.key: each for each in (*replaced, *self._expired())}
+        removed = {each.key: each for each in (*replaced, *expired)}
         count = sum(map(len, table.shards)) // 2 - len(removed)
         if before is None and count >= limits.ACL_RECORDS_MAX:
             raise _invalid(
@@ -252,8 +254,8 @@ class AclStore:
             detach(error)
             return False
         # A member catches up when it sees an unknown token, but not before it filters a list.
-        key, expected, _ = changes[-1]
-        if expected or key in _BUILTINS:
+        key = changes[-1][0]
+        if key in _BUILTINS or any(expected for each, expected, _ in changes if each == key):
             await self._members.catch_up()
         return True
 

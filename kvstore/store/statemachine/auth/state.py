@@ -133,6 +133,13 @@ class AuthState:
             self._tokens_by_digest = {token.digest: token for token in self.tokens.values()}
         return self._tokens_by_digest.get(digest)
 
+    def is_anonymous(self, principal: Principal | None) -> bool:
+        """Returns whether authentication is enabled and a client has sent no credentials."""
+        if principal is None or principal.method is not AuthMethod.ACL:
+            return self.enabled and principal is None
+        token = self.acl.get(principal.user)
+        return self.enabled and token is not None and token.alias == ANONYMOUS_ALIAS
+
     def is_admin(self, name: str) -> bool:
         """Returns whether a user has the root role."""
         user = self.users.get(name)
