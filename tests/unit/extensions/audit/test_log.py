@@ -70,6 +70,7 @@ def test_only_known_http_handlers_opt_out() -> None:
     assert found == {
         *("consul.sessions.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
         *("consul.kv_store._note", "ui.app.logout"),  # these store nothing
+        "acl.endpoints._authorize",  # a read that uses POST
         *("etcd_json.api._respond", "ui.app.login"),  # their RPCs are recorded
     }
 
