@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
-from tests.support.registries import registries
+from tests.support.registries import enable_authentication, registries
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
 
@@ -53,10 +53,18 @@ plugin "raw_exec" {{
 }}
 consul {{
   address = "{consul}"
+  token = "{token}"
   checks_use_advertise = true
   server_auto_join = false
   client_auto_join = false
 }}
+"""
+RULES = """
+agent_prefix "" { policy = "read" }
+node_prefix "" { policy = "read" }
+service_prefix "nomad" { policy = "write" }
+service "web" { policy = "write" }
+key "greeting" { policy = "read" }
 """
 
 
@@ -82,15 +90,15 @@ def job(port: int) -> dict[str, Any]:
     return {"Job": {"ID": "web", "Type": "service", "TaskGroups": [group]}}
 
 
-def test_job_registers_and_deregisters(tmp_path: Path) -> None:
+@pytest.mark.parametrize("acls", [False, True], ids=("open", "restricted token"))
+def test_job_registers_and_deregisters(acls: bool, tmp_path: Path) -> None:
     http, rpc, serf, port = free_ports(4)
     address, log = f"127.0.0.1:{http}", tmp_path / "nomad.log"
     nomad = Tool("nomad", tmp_path, NOMAD_ADDR=f"http://{address}")
 
     def ports(service: str, query: str = "?passing") -> list[int]:
-        return [
-            x["Service"]["Port"] for x in http_json(consul, f"health/service/{service}{query}")[1]
-        ]
+        _, rows = http_json(consul, f"health/service/{service}{query}", headers=root)
+        return [x["Service"]["Port"] for x in rows]
 
     def deployment() -> str:
         return (http_json(address, "job/web/deployment")[1] or {}).get("Status", "")
@@ -98,7 +106,15 @@ def test_job_registers_and_deregisters(tmp_path: Path) -> None:
     with registries(tmp_path / "members") as members:
         consul = next(iter(members.consul.values()))
         until(lambda: http_json(consul, "kv/greeting", "hello") == (200, True))
-        config = AGENT.format(data=tmp_path / "data", http=http, rpc=rpc, serf=serf, consul=consul)
+        root, token = {}, ""
+        if acls:
+            root = {"X-Consul-Token": enable_authentication(members.cluster)}
+            _, policy = http_json(consul, "acl/policy", {"Name": "nomad", "Rules": RULES}, root)
+            links = {"Policies": [{"ID": policy["ID"]}]}
+            token = http_json(consul, "acl/token", links, root)[1]["SecretID"]
+        config = AGENT.format(
+            data=tmp_path / "data", http=http, rpc=rpc, serf=serf, consul=consul, token=token
+        )
         (tmp_path / "agent.hcl").write_text(config)
         (tmp_path / "job.json").write_text(json.dumps(job(port)))
         with nomad.started(log, "agent", "-config=agent.hcl"):

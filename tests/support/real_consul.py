@@ -15,6 +15,16 @@ from tests.support.time_limits import until
 
 NODE = "127.0.0.1"
 """Consul's node name. A member on loopback gives its local clients the same name."""
+ANONYMOUS = "00000000-0000-0000-0000-000000000002"
+"""The accessor ID of the anonymous token."""
+MANAGEMENT_TOKEN = "5ec2e700-0000-4000-8000-000000000001"
+
+
+def with_acls(**settings: object) -> dict[str, object]:
+    """Returns a configuration that enables ACLs. `settings` adds fields to the `acl` block."""
+    tokens = {"master": MANAGEMENT_TOKEN, "agent": MANAGEMENT_TOKEN}
+    acl = {"enabled": True, "default_policy": "deny", "tokens": tokens, **settings}
+    return {"primary_datacenter": "dc1", "acl": acl}
 
 
 @dataclass(frozen=True)
@@ -23,6 +33,7 @@ class RealConsul:
 
     http_port: int
     dns_port: int
+    serf_port: int
 
 
 @contextmanager
@@ -63,7 +74,7 @@ def real_consul(
     def registered_itself() -> bool:
         if process.poll() is not None:
             raise RuntimeError(f"Consul exited during startup:\n{log_path.read_text()[-4000:]}")
-        url = f"http://127.0.0.1:{http}/v1/health/service/consul?passing"
+        url = f"http://127.0.0.1:{http}/v1/health/service/consul?passing&token={MANAGEMENT_TOKEN}"
         try:
             with urllib.request.urlopen(url, timeout=2) as response:
                 return bool(json.load(response))
@@ -72,7 +83,7 @@ def real_consul(
 
     try:
         until(registered_itself, "Consul's startup", 60)
-        yield RealConsul(http, dns)
+        yield RealConsul(http, dns, serf)
     finally:
         process.kill()
         process.wait()

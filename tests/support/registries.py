@@ -7,10 +7,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.client import Client, users
 from tests.support.haproxy import front, leader_first
 from tests.support.servers import Cluster, free_ports, make_cluster
 
-__all__ = ("Registries", "registries")
+__all__ = ("Registries", "enable_authentication", "registries")
 
 
 @dataclass
@@ -32,6 +33,17 @@ class Registries:
         """Yields one proxy address for clients that accept only one. It also prefers the leader."""
         with front(directory, *(addresses[name] for name in leader_first(self.cluster))) as address:
             yield address
+
+
+def enable_authentication(cluster: Cluster) -> str:
+    """Creates the root user, enables authentication, and returns a long-lived token of root."""
+    with Client(cluster.endpoints) as client:
+        client.call(users.user_add("root", "root"))
+        client.call(users.role_add("root"))
+        client.call(users.user_grant_role("root", "root"))
+        client.call(users.auth_enable())
+    with Client(cluster.endpoints, user="root", password="root") as client:
+        return client.call(users.token_create("root"))
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Differential test: the same seeded operations go to a real Consul and to kvstore.
 
-    python -m tests.compat.consul_differential --operations 10000 --seed 1 [--workload kv]
+    python -m tests.compat.consul_differential --operations 10000 --seed 1 [--workload kv] [--acls]
 
 A workload is a module `<name>_workload.py` in this package. It defines:
 

@@ -20,6 +20,7 @@ def main() -> int:
     parser.add_argument(
         "--workload", action="append", choices=WORKLOADS, help="Workload to run (default: all)."
     )
+    parser.add_argument("--acls", action="store_true", help="Enable ACLs in every workload.")
     options = parser.parse_args()
     binary = shutil.which("consul")
     if binary is None:
@@ -30,7 +31,14 @@ def main() -> int:
     for workload in options.workload or WORKLOADS:
         with tempfile.TemporaryDirectory(prefix="consul-differential-", dir=memory) as directory:
             try:
-                counts = run(binary, Path(directory), workload, options.operations, options.seed)
+                counts = run(
+                    binary,
+                    Path(directory),
+                    workload,
+                    options.operations,
+                    options.seed,
+                    acls=options.acls,
+                )
             except DifferenceError as error:
                 print(error, file=sys.stderr)
                 return 1

@@ -61,20 +61,25 @@ class Side:
         self.ids: dict[str, str] = {}
         """The IDs that this server generated, by alias."""
         self.aliases: dict[str, str] = {}
+        self.token = ""
+        """The ACL token of requests that specify none."""
         self._connection = _Connection("127.0.0.1", http_port, timeout=60)
 
-    def request(self, method: str, path: str, body: Any = None) -> Response:
+    def request(
+        self, method: str, path: str, body: Any = None, token: str | None = None
+    ) -> Response:
         """Sends a request. A body other than bytes is sent as JSON."""
-        self.begin(method, path, body)
+        self.begin(method, path, body, token)
         return self.finish()
 
-    def begin(self, method: str, path: str, body: Any = None) -> None:
+    def begin(self, method: str, path: str, body: Any = None, token: str | None = None) -> None:
         """Sends a request without waiting for the response."""
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
+        token = self.token if token is None else token
         # A server may reject a large body and close the connection without reading all of it.
         with suppress(BrokenPipeError, ConnectionResetError):
-            self._connection.request(method, path, body)
+            self._connection.request(method, path, body, {"X-Consul-Token": token} if token else {})
 
     def finish(self) -> Response:
         """Waits for the response to the request from `begin`."""
