@@ -399,6 +399,7 @@ _NEVER_ACCEPT = (
     "/kvstore.auth.v1.Tokens/Revoke",
     "/etcdserverpb.Cluster/MemberPromote",
     "/etcdserverpb.Maintenance/Downgrade",
+    "/kvstore.consul.v1.Consul/ImportAcl",
     "/kvstore.zookeeper.v1.ZooKeeper/ImportNodes",
 )
 

@@ -80,9 +80,10 @@ class SourceClient:
         await self._session.close()
 
     async def get(
-        self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = ()
+        self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = (), text: bool = False
     ) -> SourceResponse:
-        """Sends a GET request. `wait_s` extends the timeout for blocking queries.
+        """Sends a GET request. `wait_s` extends the timeout for blocking queries. With `text`,
+        the body is not parsed as JSON.
 
         Raises SourceError on failure, including any status other than 200 that is not in `accept`.
         """
@@ -95,7 +96,9 @@ class SourceClient:
             ) as response:
                 body = await response.read()
                 if response.status == _OK:
-                    return SourceResponse(_OK, response.headers, json.loads(body))
+                    return SourceResponse(
+                        _OK, response.headers, body.decode() if text else json.loads(body)
+                    )
                 if response.status in accept:
                     return SourceResponse(response.status, response.headers, None)
         except TimeoutError:
@@ -104,11 +107,11 @@ class SourceClient:
             raise self._error(f"cannot be reached: {error}") from None
         except (ValueError, RecursionError):
             raise self._error(f"returned invalid JSON for {path}") from None
-        text = body[:_TEXT_CHARS].decode("utf-8", "replace").strip()
+        start = body[:_TEXT_CHARS].decode("utf-8", "replace").strip()
         hint = (
             "; provide a token or user with read permission" if response.status in _DENIED else ""
         )
-        raise self._error(f"returned status {response.status} for {path}: {text}{hint}")
+        raise self._error(f"returned status {response.status} for {path}: {start}{hint}")
 
     def _error(self, message: str) -> SourceError:
         return SourceError(f"{self.base_url} {message}")

@@ -49,9 +49,9 @@ class ImportReporter:
         """Prints the result of copying one node of a tree."""
         self._show([_Line(outcome, path, reason)])
 
-    def report_totals(self, counts: Counter[str]) -> None:
+    def report_totals(self, counts: Counter[str], heading: str = "") -> None:
         """Prints the number of nodes with each outcome."""
-        print_notes(self._prefix + _format_totals(counts, 0))
+        print_notes(self._prefix + heading + _format_totals(counts, 0))
 
     def _show(self, lines: list[_Line]) -> None:
         if self._format == "json":

@@ -17,6 +17,7 @@ EXTENSION = Extension(
     listeners=("listen-consul",),
     local_port=LocalPort("Consul", 8500),
     component="component:configure_consul",
+    rpcs={"kvstore.consul.v1.Consul": {"admin": "ImportAcl"}},
     dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",

@@ -358,7 +358,7 @@ _ACL_COMMON: Final[Mapping[str, FieldParser]] = {
     **_INDEXES,
     "Description": _string,
     "Hash": _ignored,
-    "Imported": _ignored,
+    "Imported": lambda value, _field: value,
     "Namespace": _must_be_empty,
     "Partition": _must_be_empty,
 }

@@ -6,8 +6,10 @@ import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
+from kvstore.base.async_import import load
+from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
 from kvstore.extensions.consul.federation.datacenters import (
     NEAREST,
@@ -15,6 +17,10 @@ from kvstore.extensions.consul.federation.datacenters import (
     DatacentersSettings,
 )
 from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.pb import consul_pb2 as pb
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import usage_errors
 from kvstore.server.http import serving_api
@@ -36,14 +42,20 @@ def configure_consul(settings: Settings, notes: list[str]) -> Component:
     has_api, has_dns = bool(settings.list("listen-consul")), bool(settings.list("listen-dns"))
     notes += unused_flag_warnings(remotes, consul=has_api, dns=has_dns)
     datacenters = None if remotes is None else open_datacenters(remotes)
-    return partial(_running, consul, datacenters)
+    return partial(_running, consul, settings.text("datacenter"), datacenters)
 
 
 @asynccontextmanager
 async def _running(
-    consul: ConsulSettings, datacenters: Datacenters | None, context: ComponentContext
+    consul: ConsulSettings,
+    datacenter: str,
+    datacenters: Datacenters | None,
+    context: ComponentContext,
 ) -> AsyncIterator[None]:
     context.api.parts.add(consul)
+    imports = ConsulService(context.node, context.api.interceptors)
+    imports.datacenter = datacenter
+    imports.register(context.api.table)
     if context.sockets["listen-consul"]:
         api = serving_api(context, "consul", "kvstore.extensions.consul.app")
         context.while_serving.append(api)
@@ -56,6 +68,34 @@ async def _running(
                 await datacenters.open()
             context.metrics.registry.register(context.api.parts.add(datacenters))
         yield
+
+
+class ConsulService(GrpcService):
+    """Implements kvstore.consul.v1.Consul."""
+
+    path = "/kvstore.consul.v1.Consul/"
+    error_prefix = "consul"
+    datacenter = ""
+    _store: Any = None
+
+    @rpc("ImportAcl")
+    async def import_acl(self, request: pb.ImportAclRequest, call: Call) -> pb.ImportAclResponse:
+        """Lists the ACL records of one kind, or writes one that comes from a Consul cluster."""
+        await self._node.linearize()
+        if not self._node.users.state.enabled:
+            text = (
+                "authentication is disabled, so all requests are allowed; run `kvstore auth enable`"
+            )
+            raise EtcdError(Code.FAILED_PRECONDITION, text)
+        if self._node.users.permissions(call.principal) is not None:
+            raise PERMISSION_DENIED  # authentication was enabled after the request arrived
+        await load("kvstore.extensions.consul.acl.store")
+        from kvstore.extensions.consul.acl.store import AclStore
+
+        PRINCIPAL.set(call.principal)
+        self._store = self._store or AclStore(self._node, self.datacenter)
+        records = await self._store.serve_import(request.kind, request.id, request.record)
+        return pb.ImportAclResponse(records=records, datacenter=self.datacenter)
 
 
 def open_datacenters(remotes: DatacentersSettings) -> Datacenters:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.audit_events import AuditRules
+from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.registry.catalog_tables import TableSpec
 
@@ -43,4 +43,11 @@ _ROUTES: Final = {
 }
 _LEGACY_ACL: Final = "/v1/+acl/+[^/]*/"
 """These endpoints have a token in the path, even if a client sends them to the wrong port."""
-AUDIT_RULES: Final = AuditRules(routes=_ROUTES, secret_paths=(_LEGACY_ACL,))
+_IMPORT: Final = AuditRule(
+    CHANGE,
+    listed("object=kind object_id=id saved=record", saved=bool),
+    lambda request: bool(request.id),
+)
+AUDIT_RULES: Final = AuditRules(
+    {"/kvstore.consul.v1.Consul/ImportAcl": _IMPORT}, routes=_ROUTES, secret_paths=(_LEGACY_ACL,)
+)

@@ -33,6 +33,8 @@ from kvstore.extensions.consul.acl.rules import (
 from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
 from kvstore.frontends.grpc.validation import check_quota
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import Node
@@ -54,8 +56,8 @@ HIDDEN: Final = "<hidden>"
 """Replaces a secret in responses. Clients send it back when they update a token."""
 ID_FIELDS: Final = {"token": "AccessorID", "role": "ID", "policy": "ID"}
 LINK_FIELDS: Final = {"policy": "Policies", "role": "Roles"}
-_RESERVED: Final = "00000000-0000-0000-0000-0000000000"
-MANAGEMENT_ID: Final = f"{_RESERVED}01"
+RESERVED: Final = "00000000-0000-0000-0000-0000000000"
+MANAGEMENT_ID: Final = f"{RESERVED}01"
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _NAMES: Final = {
     "policy": re.compile(r"(?=.{1,128}$)[\w-]+(/[\w-]*)?", re.ASCII),
@@ -81,9 +83,14 @@ _BUILTINS: Final = {
     each.key: each
     for each in (
         _builtin_policy(MANAGEMENT_ID, "global-management", Access.WRITE, "Unlimited access"),
-        _builtin_policy(f"{_RESERVED}02", "builtin/global-read-only", Access.READ, "Read access"),
+        _builtin_policy(f"{RESERVED}02", "builtin/global-read-only", Access.READ, "Read access"),
         AclRecord(
-            f"token/{ANONYMOUS_ID}", ANONYMOUS_ALIAS, msgpack.packb(()), (), 0, json.dumps(_ANONYMOUS)
+            f"token/{ANONYMOUS_ID}",
+            ANONYMOUS_ALIAS,
+            msgpack.packb(()),
+            (),
+            0,
+            json.dumps(_ANONYMOUS),
         ),
     )
 }
@@ -192,6 +199,23 @@ class AclStore:
                 return
         raise ACL_CONFLICT
 
+    async def serve_import(self, kind: str, id_: str, text: str) -> list[str]:
+        """Performs an `ImportAclRequest`. Raises `ValidationError` or `EtcdError`."""
+        if kind not in ID_FIELDS or (id_ and not _UUID.fullmatch(id_)):
+            raise ValidationError(
+                "invalid ACL record; expected a policy, role or token with a UUID"
+            )
+        if not id_:
+            return [json.dumps(self.render(each)) async for each in time_sliced(self.records(kind))]
+        try:
+            if text:
+                await self.save(kind, id_, json.loads(text), importing=True)
+            else:
+                await self.delete(kind, id_)
+        except (ApiError, ValueError, RecursionError) as error:
+            raise ValidationError(str(error)) from None
+        return []
+
     async def _put(self, record: AclRecord) -> bool:
         """Writes a record that was validated against the local state, and removes expired tokens.
         Returns False if that state is outdated."""
@@ -299,7 +323,9 @@ class AclStore:
         if builtin is not None:
             text = json.loads(builtin.document)["Rules"]
             if not importing and (document["Rules"] != text or "Datacenters" in document):
-                raise _invalid("Changing the Rules or Datacenters of a built-in policy is not permitted")
+                raise _invalid(
+                    "Changing the Rules or Datacenters of a built-in policy is not permitted"
+                )
             record, document["Rules"] = builtin, text
         return record._replace(alias=_name_alias(kind, name))
 
@@ -319,7 +345,7 @@ class AclStore:
         alias = before.alias if before and secret == HIDDEN else alias_of(secret)
         expires_ms = _expiration_ms(fields, now_ms)
         old = json.loads(before.document) if before else {}
-        created = old.get("CreateTime") or (importing and fields.get("CreateTime"))
+        created = (importing and fields.get("CreateTime")) or old.get("CreateTime")
         document |= {"Local": fields.get("Local", False), "CreateTime": created or rfc3339(now_ms)}
         if before is not None and (not importing or before.key in _BUILTINS):
             unchanged = {
@@ -359,8 +385,8 @@ def _new_uuid(field: str, fields: Fields) -> str:
     value: str = fields.get(field) or str(uuid4())
     if not _UUID.fullmatch(value):
         raise _invalid(f"Invalid Token: {field} is not a valid UUID")
-    if value.startswith(_RESERVED):
-        raise _invalid(f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
+    if value.startswith(RESERVED):
+        raise _invalid(f'Invalid Token: UUIDs with the prefix "{RESERVED}" are reserved')
     return value
 
 
@@ -371,8 +397,10 @@ def _document(fields: Fields, before: AclRecord | None, *, importing: bool) -> F
             document[name] = fields[name]
     if fields.get("Rules") is not None:
         document["Rules"] = fields["Rules"]
-    if importing or (before is not None and "Imported" in json.loads(before.document)):
-        document["Imported"] = True
+    if importing:
+        document["Imported"] = fields.get("Imported") or True
+    elif before is not None and (mark := json.loads(before.document).get("Imported")):
+        document["Imported"] = mark
     return document
 
 

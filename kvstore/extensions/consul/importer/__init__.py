@@ -1,4 +1,4 @@
-"""Reads the catalog and the keys of a Consul cluster, for `service import`."""
+"""Reads the catalog, keys and ACLs of a Consul cluster, for `service import`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ class ConsulSourceKind(HttpSourceKind):
     name = "consul"
     title = "Consul"
     examples = ("http://consul.example:8500 --dry-run", "http://consul.example:8500 --follow")
-    help = "For Consul, --source-token is an ACL token. CONSUL_HTTP_TOKEN also sets it."
+    help = (
+        "For Consul, --source-token is an ACL token. CONSUL_HTTP_TOKEN also sets it. If it has "
+        "acl:write and you are an administrator, policies, roles and tokens are imported too."
+    )
     options = (
         click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once)."),
         click.option(
@@ -49,10 +52,13 @@ class ConsulSourceKind(HttpSourceKind):
     async def source(
         self, http: SourceClient, client: AsyncClient, reporter: ImportReporter
     ) -> Source:
+        from kvstore.extensions.consul.importer.acls import AclImporter
         from kvstore.extensions.consul.importer.catalog import ConsulSource
         from kvstore.extensions.consul.importer.keys import copy_keys
 
         if (options := self._options)["keys"]:
             keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
             reporter.report_keys(keys.copied, keys.same, keys.different)
-        return ConsulSource(http)
+        return ConsulSource(
+            http, AclImporter(http, client, reporter, dry_run=options["dry_run"]).copy
+        )

@@ -7,7 +7,7 @@ changed, so any response triggers a full read.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -32,13 +32,18 @@ _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 class ConsulSource:
     """An import source for one Consul datacenter."""
 
-    def __init__(self, http: SourceClient) -> None:
+    def __init__(
+        self, http: SourceClient, copy_acls: Callable[[], Awaitable[dict[str, str]]] | None = None
+    ) -> None:
+        """`copy_acls` runs before each read, and returns more paths to watch with their indexes."""
+        self._copy_acls = copy_acls
         self._http = http
         self._indexes = {_CATALOG: "", _CHECKS: ""}
         """Last index seen for each blocking query."""
 
     async def read(self) -> SourceSnapshot:
         """Reads all services except Consul itself. Raises SourceError."""
+        self._indexes = dict(await self._copy_acls()) if self._copy_acls else {}
         # Record both indexes first, so that `changed` misses no later update.
         await self._query(_CHECKS)
         catalog = await self._query(_CATALOG)
@@ -62,7 +67,7 @@ class ConsulSource:
         return SourceSnapshot(tuple(instances), skipped, complete)
 
     async def changed(self) -> None:
-        """Waits until either blocking query reports a change. Raises SourceError."""
+        """Waits until a blocking query reports a change. Raises SourceError."""
         waiting = {asyncio.create_task(self._next(path)) for path in self._indexes}
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

@@ -30,7 +30,14 @@ from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.service import message_types
-from kvstore.pb import diagnostics_pb2, gateway_pb2, identity_pb2, mesh_pb2, zookeeper_pb2  # noqa: F401 - for message_types
+from kvstore.pb import (  # noqa: F401 - for message_types
+    consul_pb2,
+    diagnostics_pb2,
+    gateway_pb2,
+    identity_pb2,
+    mesh_pb2,
+    zookeeper_pb2,
+)
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server.settings import UsageError, read_settings
 from kvstore.store.node.users import AuthMethod, Principal

@@ -1,0 +1,261 @@
+"""Copies Consul's policies, roles and tokens, with their IDs and secrets.
+
+A copy's `Imported` field has the version of its original and the source's URL. Only copies are
+changed or removed. A token is copied with all its policies or not at all, because a missing policy
+may be the one that denies something.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from hashlib import sha256
+from typing import Any, Final, TypeAlias
+from uuid import NAMESPACE_OID, uuid5
+
+from kvstore.agent.importer.http_client import SourceClient
+from kvstore.cli.service_output.import_report import ImportReporter
+from kvstore.cli.service_output.present import print_notes
+from kvstore.client.aio import AsyncClient
+from kvstore.client.call import Effect, Unary, as_is
+from kvstore.errors import Code, EtcdError
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
+from kvstore.extensions.consul.acl.rules import parse_rules
+from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, RESERVED, Fields
+from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
+from kvstore.model.names import ValidationError
+from kvstore.pb import consul_pb2 as pb
+
+_Records: TypeAlias = dict[str, dict[str, Fields]]
+"""Records by kind and ID."""
+
+_LISTS: Final = {"token": "/v1/acl/tokens", "role": "/v1/acl/roles", "policy": "/v1/acl/policies"}
+"""In the order of reading and removal: a record precedes those that it links to."""
+_DISABLED, _DENIED, _NOT_FOUND = 401, 403, 404
+_UNUSABLE: Final = {
+    Code.UNIMPLEMENTED: "connect to a current member with --listen-consul",
+    Code.PERMISSION_DENIED: "run the import as a user with the root role",
+    Code.FAILED_PRECONDITION: "",
+}
+"""The errors with which a cluster accepts no ACLs at all, and their remedies."""
+_DIFFERENCES: Final = {
+    ("ACLDefaultPolicy", "allow"): (
+        "default_policy is allow in Consul, but kvstore denies whatever no rule allows; add "
+        "policies to the tokens that rely on it, including the anonymous token"
+    ),
+    ("ACLEnableKeyListPolicy", True): (
+        "enable_key_list_policy is set in Consul, but kvstore lets a token list all keys that it "
+        "may read"
+    ),
+    ("ACLEnforceVersion8", False): (
+        "acl_enforce_version_8 is off in Consul, but kvstore enforces node, session and agent rules"
+    ),
+    ("ACLDefaultPolicy", None): (
+        "cannot read Consul's settings without agent:read; kvstore assumes that default_policy is "
+        "deny and enable_key_list_policy is off"
+    ),
+}
+
+
+class AclImporter:
+    """Makes the copies from one source match their originals."""
+
+    def __init__(
+        self, http: SourceClient, client: AsyncClient, reporter: ImportReporter, *, dry_run: bool
+    ) -> None:
+        self._http, self._client, self._reporter, self._dry_run = http, client, reporter, dry_run
+        self._indexes: dict[str, str] = {}
+        """The source's indexes at the last complete copy, by path."""
+        self._reported: set[object] = set()
+        self._counts: Counter[str] = Counter()
+        self._datacenters = "", ""
+        """The names of the source's datacenter and this one."""
+
+    async def copy(self) -> dict[str, str]:
+        """Returns the paths to watch and their indexes. Raises SourceError or EtcdError."""
+        source, indexes = {}, {}
+        for kind, path in _LISTS.items():
+            response = await self._http.get(path, accept=(_DISABLED, _DENIED, _NOT_FOUND))
+            if response.status == _DENIED:
+                self._warn("ACLs are not imported: use a source token with acl:write")
+            if response.status in (_DISABLED, _DENIED, _NOT_FOUND):
+                return {}
+            source[kind] = {each[ID_FIELDS[kind]]: each for each in response.data or ()}
+            indexes[path] = response.headers.get("X-Consul-Index", "")
+        try:
+            if indexes != self._indexes:
+                await self._reconcile(source)
+                self._indexes = indexes
+        except EtcdError as error:
+            if error.code not in _UNUSABLE:
+                raise
+            self._warn(f"ACLs are not imported: {_UNUSABLE[error.code] or error.message}")
+        return indexes
+
+    async def _reconcile(self, source: _Records) -> None:
+        local: _Records = {}
+        for kind in _LISTS:
+            listed = await self._call(kind)
+            local[kind] = {each[ID_FIELDS[kind]]: each for each in map(json.loads, listed.records)}
+        self._counts.clear()
+        # Revocations come first, so that no failure delays them.
+        await self._remove_missing("token", source, local)
+        await self._compare_settings(listed.datacenter)
+        # The rules of a legacy token become a policy.
+        for id_, token in source["token"].items():
+            if token.pop("Legacy", False):
+                policy_id = str(uuid5(NAMESPACE_OID, id_))
+                source["policy"][policy_id] = {
+                    "Name": f"legacy-{id_}",
+                    "Legacy": id_,
+                    "ModifyIndex": token["ModifyIndex"],
+                }
+                token["Policies"] = [*(token.get("Policies") or ()), {"ID": policy_id}]
+        for kind in reversed(_LISTS):
+            for id_, original in source[kind].items():
+                try:
+                    await self._copy(kind, id_, source, local[kind])
+                except (ValueError, ValidationError) as error:
+                    original["LeftOut"] = True
+                    self._report("left out", kind, id_, original, str(error))
+                    if kind == "token" and self._is_own(local[kind].get(id_, {})):
+                        await self._remove(kind, id_, local[kind][id_])
+        for kind in ("role", "policy"):
+            await self._remove_missing(kind, source, local)
+        if not self._indexes:
+            self._reporter.report_totals(self._counts, "ACLs: ")
+
+    async def _compare_settings(self, datacenter: str) -> None:
+        # Consul lists its own datacenter first.
+        self._datacenters = (await self._http.get("/v1/catalog/datacenters")).data[0], datacenter
+        agent = await self._http.get("/v1/agent/self", accept=(_DENIED,))
+        settings = (agent.data or {}).get("DebugConfig", {})
+        settings |= settings.get("ACLResolverSettings", {})
+        for (name, value), text in _DIFFERENCES.items():
+            if settings.get(name) == value:
+                self._warn(text)
+
+    async def _copy(self, kind: str, id_: str, source: _Records, local: dict[str, Fields]) -> None:
+        """Copies one record. Raises ValueError if it cannot have the same effect here."""
+        if kind == "policy" and id_.startswith(RESERVED):
+            return
+        record, before = dict(source[kind][id_]), local.get(id_, {})
+        for linked, field in LINK_FIELDS.items():
+            links = [each["ID"] for each in record.pop(field, None) or ()]
+            for each in filter(source[linked].__contains__, links):
+                if "LeftOut" in source[linked][each]:
+                    raise ValueError(f"its {linked} {source[linked][each]['Name']} is left out")
+                record.setdefault(field, []).append({"ID": each})
+        if id_ == ANONYMOUS_ID:
+            if not _grants(record) and not self._is_own(before):
+                return
+            if _grants(before) and not self._is_own(before):
+                raise ValueError("it has other permissions here, which are not overwritten")
+        elif before and "Imported" not in before:
+            raise ValueError("its ID is in use here")
+        version = sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()[:16]
+        record["Imported"] = f"{version} {self._http.base_url}"
+        if before.get("Imported") == record["Imported"]:
+            self._counts["unchanged"] += 1
+            return
+        if record.pop("AuthMethod", ""):
+            self._warn("tokens from auth methods are copied, but clients cannot log in to kvstore")
+        record |= await self._unlisted_fields(kind, id_, before, record)
+        read(ACL_RECORDS[kind], record)
+        self._check_datacenters(record)
+        if kind != "token":
+            await self._claim_name(kind, id_, record["Name"], local)
+        await self._write(kind, id_, record)
+        local[id_] = record
+        self._report("changed" if before else "copied", kind, id_, record)
+
+    async def _unlisted_fields(self, kind: str, id_: str, before: Fields, record: Fields) -> Fields:
+        """Reads what Consul's lists omit: a policy's rules or a token's secret."""
+        if kind == "role":
+            return {}
+        legacy = record.pop("Legacy", "")
+        path = f"/v1/acl/rules/translate/{legacy}" if legacy else f"/v1/acl/{kind}/{id_}"
+        data = (await self._http.get(path, accept=(_DENIED, _NOT_FOUND), text=bool(legacy))).data
+        if data is None:
+            raise ValueError("Consul no longer returns it")
+        if kind == "policy":
+            parse_rules(rules := data if legacy else data["Rules"])
+            return {"Rules": rules}
+        # A copy keeps its secret, unless the accessor now belongs to another token.
+        has_secret = id_ == ANONYMOUS_ID or before.get("CreateTime") == record["CreateTime"]
+        if data["SecretID"] == HIDDEN and not has_secret:
+            raise ValueError("its secret is hidden; use a source token with acl:write")
+        return {"SecretID": data["SecretID"]}
+
+    def _check_datacenters(self, record: Fields) -> None:
+        there, here = self._datacenters
+        identities = (record.get("ServiceIdentities") or []) + (record.get("NodeIdentities") or [])
+        for each in (record, *identities):
+            names = each.get("Datacenters") or [each.get("Datacenter")]
+            if (there in names) != (here in names):
+                raise ValueError(
+                    f"it applies in only one of {there} and {here}; start the members with "
+                    f"--datacenter={there}"
+                )
+
+    async def _claim_name(self, kind: str, id_: str, name: str, local: dict[str, Fields]) -> None:
+        """Renames an outdated copy that has this name. Deleting it would drop its rules before its
+        tokens are updated."""
+        for other_id, other in local.items():
+            if other_id != id_ and other["Name"].lower() == name.lower():
+                if not self._is_own(other):
+                    raise ValueError(f"another {kind} here has this name; rename one of them")
+                other |= {"Name": other_id, "Imported": f"outdated {self._http.base_url}"}
+                await self._write(kind, other_id, other)
+
+    async def _remove_missing(self, kind: str, source: _Records, local: _Records) -> None:
+        for id_ in sorted(local[kind].keys() - source[kind].keys()):
+            if self._is_own(record := local[kind][id_]):
+                await self._remove(kind, id_, record)
+            elif "Imported" in record:
+                self._report("kept", kind, id_, record, "imported from another URL")
+
+    async def _remove(self, kind: str, id_: str, record: Fields) -> None:
+        """Deletes a copy. The anonymous token only loses its permissions."""
+        empty = {"Description": record["Description"], "Imported": f"empty {self._http.base_url}"}
+        if record["Imported"] != empty["Imported"]:
+            await self._write(kind, id_, empty if id_ == ANONYMOUS_ID else None)
+            self._report("removed", kind, id_, record)
+
+    def _is_own(self, record: Fields) -> bool:
+        return str(record.get("Imported")).partition(" ")[2] == self._http.base_url
+
+    async def _write(self, kind: str, id_: str, record: Fields | None) -> None:
+        try:
+            if not self._dry_run:
+                await self._call(kind, id_, json.dumps(record) if record else "")
+        except EtcdError as error:
+            # Authentication errors have the same code.
+            if error.code is Code.INVALID_ARGUMENT and error.message.startswith("consul: "):
+                raise ValueError(error.message.removeprefix("consul: ")) from None
+            raise
+
+    async def _call(self, kind: str, id_: str = "", record: str = "") -> Any:
+        request = pb.ImportAclRequest(kind=kind, id=id_, record=record)
+        return await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
+
+    def _report(self, outcome: str, kind: str, id_: str, record: Fields, problem: str = "") -> None:
+        """Prints a change, or a problem that is new."""
+        self._counts[outcome] += 1
+        if not problem or self._is_new((id_, problem)):
+            name = f"{kind} {record.get('Name') or id_}"
+            self._reporter.report_node(outcome, name, problem or record.get("Description", ""))
+
+    def _warn(self, text: str) -> None:
+        if self._is_new(text):
+            print_notes(text)
+
+    def _is_new(self, problem: object) -> bool:
+        is_new = problem not in self._reported
+        self._reported.add(problem)
+        return is_new
+
+
+def _grants(token: Fields) -> bool:
+    fields = *LINK_FIELDS.values(), "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"
+    return any(map(token.get, fields))
