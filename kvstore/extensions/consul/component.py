@@ -75,7 +75,7 @@ class ConsulService(GrpcService):
 
     path = "/kvstore.consul.v1.Consul/"
     error_prefix = "consul"
-    datacenter = ""
+    datacenter = "dc1"
     _store: Any = None
 
     @rpc("ImportAcl")

@@ -23,7 +23,7 @@ from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, RESERVED, Fields
 from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
-from kvstore.model.names import ValidationError
+from kvstore.frontends.http.api_base import ApiError
 from kvstore.pb import consul_pb2 as pb
 
 _Records: TypeAlias = dict[str, dict[str, Fields]]
@@ -115,11 +115,14 @@ class AclImporter:
             for id_, original in source[kind].items():
                 try:
                     await self._copy(kind, id_, source, local[kind])
-                except (ValueError, ValidationError) as error:
+                except (ValueError, ApiError) as error:
                     original["LeftOut"] = True
                     self._report("left out", kind, id_, original, str(error))
-                    if kind == "token" and self._is_own(local[kind].get(id_, {})):
-                        await self._remove(kind, id_, local[kind][id_])
+                    before = local[kind].get(id_, {})
+                    # Only the anonymous token has the same ID in different Consul clusters.
+                    is_copy = self._is_own(before) if id_ == ANONYMOUS_ID else "Imported" in before
+                    if kind == "token" and is_copy:
+                        await self._remove(kind, id_, before)
         for kind in ("role", "policy"):
             await self._remove_missing(kind, source, local)
         if not self._indexes:
