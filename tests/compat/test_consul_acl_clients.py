@@ -14,6 +14,7 @@ from tests.support.hashicorp import Tool, http_json
 from tests.support.real_consul import ANONYMOUS
 from tests.support.registries import enable_authentication, registries
 from tests.support.servers import free_ports
+from tests.support.third_party import BUILD_CACHE, build
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -159,10 +160,15 @@ output "accessor" { value = consul_acl_token.app.id }
 
 
 def test_terraform(secured: Secured, tmp_path: Path) -> None:
-    """Needs the Consul provider in `../plugins`, where conda-forge's package installs it."""
-    terraform, consul = (secured.tool(name, tmp_path) for name in ("terraform", "consul"))
+    prefix = BUILD_CACHE / "terraform"
+    if not (prefix / "plugins").exists():
+        install = ("create", "-y", "-c", "conda-forge", "terraform", "terraform-provider-consul")
+        build(tmp_path, "micromamba", *install, "-p", str(prefix))
+    terraform, consul = (
+        secured.tool(name, tmp_path) for name in (f"{prefix}/bin/terraform", "consul")
+    )
     (tmp_path / "main.tf").write_text(TERRAFORM)
-    terraform("init", f"-plugin-dir={Path(terraform.binary).resolve().parents[1] / 'plugins'}")
+    terraform("init", f"-plugin-dir={prefix / 'plugins'}")
     terraform("apply", "-auto-approve")
     terraform("plan", "-detailed-exitcode")
     accessor = terraform("output", "-raw", "accessor")

@@ -219,7 +219,9 @@ def test_differences_are_reported(tmp_path: Path) -> None:
         with Client(both.cluster.endpoints, token=both.target.token) as client:
             client.call(users.user_add("sync", None))
             client.call(users.role_add("sync"))
-            client.call(users.role_grant_permission("sync", "readwrite", "/kvstore/", prefix=True))
+            client.call(
+                users.role_grant_permission("sync", "/kvstore/", read=True, write=True, prefix=True)
+            )
             client.call(users.user_grant_role("sync", "sync"))
             output = both.run(KVSTORE_TOKEN=client.call(users.token_create("sync")))
         assert "root role" in output and "1 unchanged" in output

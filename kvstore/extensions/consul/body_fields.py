@@ -341,7 +341,12 @@ TXN_SERVICE: Final = ObjectSchema(
     }
 )
 TXN_CHECK: Final = ObjectSchema(
-    {"Verb": _string, "Check": ObjectSchema({**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS}).read}
+    {
+        "Verb": _string,
+        "Check": ObjectSchema(
+            {**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS, "ServiceName": _string}
+        ).read,
+    }
 )
 """`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""
 

@@ -158,8 +158,8 @@ class PendingCatalog:
         owners: list[Instance | None] = list(filter(None, [self._with_check(op.node, op.id)]))
         if (node := self._node(op.node)) is not None and node.check(op.id) is not None:
             owners.append(None)
-        if op.verb != READING or not owners:
-            owners.append(self._service(op.node, op.fields.get("ServiceID", "")))
+        if op.verb in ("set", "cas"):
+            owners += filter(None, [self._service(op.node, op.fields.get("ServiceID", ""))])
         return owners
 
     def _node(self, name: str) -> ConsulNode | None:

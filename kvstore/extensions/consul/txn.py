@@ -264,11 +264,14 @@ class CatalogOperations:
         ]
         if op.verb == GET:
             return all(authorizer.allows(*each, Access.READ) for each in resources)
-        name = op.fields.get("Service", "")
+        # Consul checks only what the operation names, which need not be what it changes.
+        name = op.fields.get("Service") or op.fields.get("ServiceName", "")
+        is_service = op.kind == "Service" or op.fields.get("ServiceID")
+        resources.append(("service", name) if is_service else ("node", op.node))
         try:
-            for each in resources or [("service", name)]:
+            for each in resources:
                 authorizer.require(*each)
-            if op.kind == "Service" and name:
+            if op.kind == "Service" and name and op.verb in ("set", "cas"):
                 requested = instance_of(catalog_service(op.fields), op.node)
                 authorizer.require_registration(requested, self._view.spellings(requested.service))
         except EtcdError as error:

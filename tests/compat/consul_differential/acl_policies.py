@@ -73,9 +73,11 @@ class Acls:
             rules = f'node "{node}" {{ policy = "write" }} service_prefix "" {{ policy = "read" }}'
             policy = {"Name": f"node-{node}", "Rules": rules}
             pair.send("PUT", "/v1/acl/policy", policy, _status)
-            self.records.setdefault("node", {})[policy["Name"]] = policy
+        self._fixed_policies = {}
         for each in pair.consul.request("GET", "/v1/acl/policies").data:
             pair.consul.name_id(each["Name"], each["ID"])
+            path = f"/v1/acl/policy/{each['ID']}"
+            self._fixed_policies[each["Name"]] = pair.consul.request("GET", path).data
         for kind, count in _COUNTS.items():
             for _ in range(count):
                 self._save(kind, "")
@@ -104,7 +106,7 @@ class Acls:
         roles = [self.records["role"].get(link["Name"], {}) for link in token["Roles"]]
         names = {link["Name"] for each in (token, *roles) for link in each.get("Policies", ())}
         lines = [str(each) for each in (token, *roles)]
-        for name, policy in {**self.records["policy"], **self.records["node"]}.items():
+        for name, policy in {**self.records["policy"], **self._fixed_policies}.items():
             if name in names:
                 lines.append(str(policy))
             # When Consul 1.7.3 merges a token's service rules, it modifies its cached policies, and

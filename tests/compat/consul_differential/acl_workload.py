@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import random
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from urllib.parse import quote
 
 from kvstore.extensions.consul.nodes import node_id
+from kvstore.model.foreign_names import label_of
 from tests.compat.consul_differential.acl_policies import (
     EVENTS,
     EXTERNAL_NODES,
@@ -31,12 +32,15 @@ from tests.support.time_limits import until
 CONSUL_CONFIG = {"node_id": node_id(NODE), **with_acls()}
 
 ALLOWED, DENIED, FAILED = "allowed", "denied", "failed"
+STRICTER = "denied only here"
 _REQUESTS_PER_TOKEN = 15
 _IDS = ("s1", "s2", "web", "db")
 """Service IDs. Some are the names of other services, and must not select their rules."""
 _CHECKS = ("c1", "c2", "c3")
 _IDENTIFYING = ("Key", "Session", "Node", "Service", "ServiceName", "ServiceID", "CheckID")
 
+Need = tuple[str, str, str]
+"""A resource type, a name and an access level."""
 Rows = Callable[[Any], Any]
 
 
@@ -66,6 +70,8 @@ def operations(pair: Pair, rng: random.Random) -> Iterator[str]:
         for request in rng.choices(list(weights), list(weights.values()), k=_REQUESTS_PER_TOKEN):
             try:
                 yield f"{request.__name__.replace('_', ' ')}, {request()}"
+                if request in (client.txn, client.catalog_register, client.agent_register):
+                    client.remove_renamed()
             except DifferenceError as error:
                 error.add_note(permissions)
                 raise
@@ -123,28 +129,70 @@ class _Client:
         pair.kvstore.request("PUT", "/v1/agent/service/register", {"Name": "consul"})
 
     def _send(
-        self, method: str, path: str, body: Any = None, rows: Rows = _rows, *, manage: bool = False
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        rows: Rows = _rows,
+        *,
+        manage: bool = False,
+        also_needs: Sequence[Need] = (),
     ) -> str:
-        """Compares a request's outcome and rows. `<ALIAS>` stands for each side's ID."""
-        pair, views = self._pair, []
-        self._responses = []
-        for side in pair.sides:
+        """Compares a request's outcome and rows. `<ALIAS>` stands for each side's ID.
+
+        `also_needs` are the documented permissions that kvstore may require and Consul does not.
+        """
+        pair = self._pair
+
+        def send(side: Side, token: str | None) -> Response:
             data = None if body is None else _with_ids(side, json.dumps(body)).encode()
             target = "/v1/" + quote(_with_ids(side, path), safe="/?&=:")
-            response = side.request(method, target, data, None if manage else self.token)
-            self._responses.append(response)
+            return side.request(method, target, data, token)
+
+        def view(side: Side, response: Response) -> Any:
             outcome = _outcome(response)
-            views.append(
-                (outcome, rows(side.normalize(response.data)) if outcome == ALLOWED else None)
-            )
-        pair.history.append(f"{'(management) ' * manage}{method} {path} {body or ''} -> {outcome}")
+            return outcome, rows(side.normalize(response.data)) if outcome == ALLOWED else None
+
+        self._responses = [send(side, None if manage else self.token) for side in pair.sides]
+        expected, actual = map(_outcome, self._responses)
+        pair.history.append(f"{'(management) ' * manage}{method} {path} {body or ''} -> {actual}")
+        if (expected, actual) == (ALLOWED, DENIED) and not self._consul_allows(also_needs):
+            self._responses[1] = send(pair.kvstore, None)
+            pair.compare(ALLOWED, _outcome(self._responses[1]))
+            return STRICTER
+        # A request that is both unauthorized and invalid may report either error.
+        is_revoked = self._responses[1].body == b"ACL not found"
+        if {expected, actual} == {DENIED, FAILED} and (method != "GET" or is_revoked):
+            denying = pair.consul if expected == DENIED else pair.kvstore
+            if _outcome(send(denying, None)) == FAILED:
+                return FAILED
         try:
-            pair.compare(*views)
+            pair.compare(*map(view, pair.sides, self._responses))
         except DifferenceError as error:
             for side, response in zip(pair.sides, self._responses, strict=True):
                 error.add_note(f"{side.name}: {response.status} {response.body!r:.700}")
             raise
-        return outcome
+        return actual
+
+    def _consul_allows(self, needs: Sequence[Need]) -> bool:
+        body = [dict(zip(("Resource", "Segment", "Access"), each, strict=True)) for each in needs]
+        response = self._pair.consul.request("POST", "/v1/internal/acl/authorize", body, self.token)
+        return response.status == 200 and all(each["Allow"] for each in response.data)
+
+    def _to_register(self, name: str) -> list[Need]:
+        """Names that differ in `_` and `-` are one service here."""
+        return [("service", each, "write") for each in _spellings(name)]
+
+    def _to_change(self, node: str, service_id: str = "", check_id: str = "") -> list[Need]:
+        """kvstore checks the actual owners of IDs, where Consul trusts the request."""
+        services = self._services_on(node)
+        checks = self._stored(f"health/node/{node}")
+        ids = [each["ServiceID"] for each in checks if each["CheckID"] == check_id]
+        ids += {service_id} & services.keys()
+        return [
+            ("service", services[x]["Service"], "write") if x else ("node", node, "write")
+            for x in ids
+        ]
 
     def _stored(self, path: str) -> Any:
         """Returns what Consul has at a path, regardless of the current token."""
@@ -161,6 +209,23 @@ class _Client:
         """Returns the alias of a listed or missing record, and the length of the list."""
         ids = _field("ID")(self._stored(path))
         return f"<{self._rng.choice([*ids, *ids, random_uuid(self._rng)])}>", len(ids)
+
+    def remove_renamed(self) -> None:
+        """Removes services whose checks have a former name, by which Consul would authorize."""
+        checks = [*self._stored("health/state/any"), *self._stored("agent/checks").values()]
+        for node in NODES:
+            for id_, service in self._services_on(node).items():
+                names = {
+                    x["ServiceName"] for x in checks if (x["Node"], x["ServiceID"]) == (node, id_)
+                }
+                if names - {service["Service"]}:
+                    path = (
+                        f"agent/service/deregister/{id_}" if node == NODE else "catalog/deregister"
+                    )
+                    self._send("PUT", path, {"Node": node, "ServiceID": id_}, manage=True)
+
+    def _services_on(self, node: str) -> dict[str, Any]:
+        return (self._stored(f"catalog/node/{node}") or {}).get("Services", {})
 
     def compare_state(self) -> None:
         """Detects a denied write that had an effect."""
@@ -195,21 +260,39 @@ class _Client:
                 "PUT", "txn", [self._kv_operation() for _ in range(rng.randint(1, 3))]
             )
         node, verb = rng.choice(EXTERNAL_NODES), rng.choice(("get", "set", "set", "delete"))
-        operation = rng.choice(
-            (
-                {"Node": {"Verb": verb, "Node": self._node(node)}},
-                {"Service": {"Verb": verb, "Node": node, "Service": self._service()}},
-                {"Check": {"Verb": verb, "Check": self._check(node)}},
-            )
-        )
-        return self._send("PUT", "txn", [operation])
+        service, check = self._service(), self._check(node)
+        operation: dict[str, Any] = {"Node": {"Verb": verb, "Node": self._node(node)}}
+        needs = []
+        # Consul 1.7.3 reports success for a service on a missing node.
+        if rng.random() < 0.4 and self._stored(f"catalog/node/{node}"):
+            operation = {"Service": {"Verb": verb, "Node": node, "Service": service}}
+            needs = self._to_change(node, service["ID"]) + self._to_register(service["Service"])
+        elif rng.random() < 0.6:
+            operation = {"Check": {"Verb": verb, "Check": check}}
+            needs = self._to_change(node, check.get("ServiceID", ""), check["CheckID"])
+        return self._send("PUT", "txn", [operation], also_needs=needs)
 
     def _kv_operation(self) -> dict[str, Any]:
         verb = self._rng.choice(
-            "set set cas get get-tree delete delete-tree delete-cas check-not-exists check-index "
-            "lock unlock check-session".split()
+            [
+                "set",
+                "set",
+                "cas",
+                "get",
+                "get-tree",
+                "delete",
+                "delete-tree",
+                "delete-cas",
+                "check-not-exists",
+                "check-index",
+                "lock",
+                "unlock",
+                "check-session",
+            ]
         )
         fields = {"Verb": verb, "Key": self._prefix() if "tree" in verb else self._rng.choice(KEYS)}
+        if verb == "get-tree":
+            fields["Key"] = fields["Key"] or "a"  # Consul 1.7.3 rejects an empty prefix
         if verb in ("lock", "unlock", "check-session"):
             fields["Session"] = self._choose_id("session/list")[0]
         return {"KV": {**fields, "Value": "MQ=="}}
@@ -233,11 +316,18 @@ class _Client:
     def catalog_register(self) -> str:
         rng, node = self._rng, self._rng.choice(EXTERNAL_NODES)
         body = {**self._node(node), "SkipNodeUpdate": rng.random() < 0.2}
+        needs = []
         if rng.random() < 0.7:
             body["Service"] = self._service()
+            needs = self._to_register(body["Service"]["Service"])
         if rng.random() < 0.4:
             body["Check"] = self._check(node)
-        return self._send("PUT", "catalog/register", body)
+        owners = self._to_change(node, check_id=body["Check"]["CheckID"]) if "Check" in body else []
+        outcome = self._send("PUT", "catalog/register", body, also_needs=needs)
+        if outcome == ALLOWED and not self._consul_allows(owners):
+            # Here the check's previous owner has kept its copy.
+            self._send("PUT", "catalog/register", body, manage=True)
+        return outcome
 
     def catalog_deregister(self) -> str:
         rng = self._rng
@@ -254,7 +344,23 @@ class _Client:
             )
         )
         query = self._rng.choice(("", "", "?consistent", "?index=1&wait=1ms"))
-        return self._send("GET", path + query, rows=sorted if path == "catalog/services" else _rows)
+        if path == "catalog/services":
+            return self._send(
+                "GET", path + query, rows=lambda names: sorted({*map(label_of, names)})
+            )
+        if path.startswith("catalog/node/"):
+            # Consul matches the rules against service IDs here, and against names everywhere else.
+            expected = self._pair.consul.request(
+                "GET", f"/v1/catalog/node-services/{node}", token=self.token
+            )
+            actual = self._pair.kvstore.request("GET", f"/v1/{path}{query}", token=self.token)
+            if actual.status == 200 and actual.data:
+                services = list(actual.data["Services"].values())
+                self._pair.compare(
+                    _rows(expected.data), _rows(actual.data | {"Services": services})
+                )
+            return self._send("GET", path + query, rows=bool)
+        return self._send("GET", path + query)
 
     def service_read(self) -> str:
         rng, pair = self._rng, self._pair
@@ -285,8 +391,9 @@ class _Client:
         else:
             kind, body = "check", {"Name": rng.choice(_CHECKS), **check}
             body["ServiceID"] = rng.choice(("", "", *_IDS))
-        outcome = self._send("PUT", f"agent/{kind}/register", body)
-        if outcome == ALLOWED:
+        needs = self._to_register(body["Name"]) if kind == "service" else []
+        outcome = self._send("PUT", f"agent/{kind}/register", body, also_needs=needs)
+        if outcome in (ALLOWED, STRICTER):
             # Consul's agent updates the catalog with the registration's token, which may be revoked.
             self._send("PUT", f"agent/{kind}/register", body, manage=True)
         return outcome
@@ -344,15 +451,25 @@ class _Client:
         }
         if rng.random() < 0.2:
             body["Template"] = {"Type": "name_prefix_match"}
+        if not body["Name"]:
+            body["Session"] = self._choose_id("session/list")[0]
+        # A query without a name has no rule. Here it needs the permission to read its service.
+        old = [each for each in self._stored("query") if each["ID"] in id_]
+        needs = [
+            ("service", x["Service"]["Service"], "read") for x in (body, *old) if not x["Name"]
+        ]
         match rng.randrange(0 if count < 6 else 2, 10):
             case 0 | 1:
-                if (outcome := self._send("POST", "query", body, _nothing)) == ALLOWED:
+                if (outcome := self._send("POST", "query", body, _nothing, also_needs=needs)) in (
+                    ALLOWED,
+                    STRICTER,
+                ):
                     self._name_created()
                 return outcome
             case 2:
-                return self._send("PUT", f"query/{id_}", body)
+                return self._send("PUT", f"query/{id_}", body, also_needs=needs)
             case 3:
-                return self._send("DELETE", f"query/{id_}")
+                return self._send("DELETE", f"query/{id_}", also_needs=needs)
             case 4 | 5:
                 return self._send("GET", rng.choice(("query", f"query/{id_}")), rows=_field("ID"))
         target = rng.choice((id_, name, name.swapcase(), f"{name}x"))
@@ -372,12 +489,26 @@ class _Client:
 
     def cluster(self) -> str:
         path = self._rng.choice(
-            "agent/self agent/members status/leader status/peers catalog/datacenters snapshot "
-            "coordinate/nodes operator/raft/configuration operator/autopilot/health".split()
+            [
+                "agent/self",
+                "agent/members",
+                "status/leader",
+                "status/peers",
+                "catalog/datacenters",
+                "snapshot",
+                "coordinate/nodes",
+                "operator/raft/configuration",
+                "operator/autopilot/health",
+            ]
         )
         if path == "snapshot" and self._rng.random() < 0.5:
             return self._send("PUT", path, "not a snapshot")
-        return self._send("GET", path, rows=len if path == "agent/members" else _nothing)
+        outcome = self._send("GET", path, rows=_nothing)
+        if path == "agent/members" and outcome == ALLOWED:  # the servers have different names
+            (member,) = self._pair.kvstore.request("GET", f"/v1/{path}").data
+            is_visible = self._consul_allows([("node", member["Name"], "read")])
+            self._pair.compare([member] * is_visible, self._responses[1].data)
+        return outcome
 
     def acl(self) -> str:
         rng = self._rng
