@@ -11,8 +11,10 @@ from kvstore.base.extension import declared
 
 if TYPE_CHECKING:
     from kvstore.base.strict_yaml import Fields
+    from kvstore.cli.context import Session
     from kvstore.client.aio import AsyncClient
     from kvstore.model.checks.probes import Target
+    from kvstore.model.checks.scheduler import ProbeRunner
     from kvstore.model.checks.spec import Check
     from kvstore.model.checks.thresholds import CheckStatus, ProbeResult
 
@@ -37,6 +39,14 @@ class AgentAddon:
     ) -> Sequence[ServiceConfig]:
         """Returns the services that the `source` option defines for the host at `address`."""
         return ()
+
+    def wants_host_agent(self, options: Mapping[str, Any]) -> bool:
+        """Returns whether the options enable its `host_agent`, which then reads `source` itself."""
+        return False
+
+    def host_agent(self, options: Mapping[str, Any], session: Session) -> HostAgent:
+        """Returns its unopened host agent. `options` also has `ttl_s` and `drain_s`."""
+        raise NotImplementedError
 
     def apply_options(self, config: AgentConfig, options: Mapping[str, Any]) -> AgentConfig:
         """Applies its other options."""
@@ -67,6 +77,27 @@ def addons() -> tuple[AgentAddon, ...]:
 def combine_options(*options: OptionDecorator) -> OptionDecorator:
     """Returns a decorator that adds these options to a command, in this order."""
     return lambda command: reduce(lambda decorated, add: add(decorated), options[::-1], command)
+
+
+class HostAgent(Protocol):
+    """Serves the applications of a host, and registers their services itself. Must be closed."""
+
+    drain_s: float
+
+    async def open(self, prober: ProbeRunner) -> None:
+        """Opens its listeners before the applications start. Raises StartError."""
+
+    async def run(self) -> None:
+        """Runs until canceled. Raises RegistrationRejectedError."""
+
+    def reload(self) -> None:
+        """Applies changed files. If it raises ConfigError or OSError, nothing has changed."""
+
+    async def deregister(self) -> None:
+        """Removes its services from the cluster, and keeps serving."""
+
+    async def close(self) -> None:
+        """Called after the applications have exited."""
 
 
 class ProxyGroup(Protocol):

@@ -8,6 +8,7 @@
 
 Sidecars stop after their applications. A gateway is an Envoy without an application. A second
 signal skips the drain and a third kills the applications. Other signals are forwarded immediately.
+SIGHUP also reloads definition files.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from kvstore.agent.addon import IsolatedNetwork, ProxyGroup, ServiceProxy, addons
+from kvstore.agent.addon import HostAgent, IsolatedNetwork, ProxyGroup, ServiceProxy, addons
 from kvstore.agent.child_process import CHECK_NAME, ChildProcess, keep_running
-from kvstore.agent.config import AgentConfig, ServiceConfig
+from kvstore.agent.config import AgentConfig, ConfigError, ServiceConfig
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.health import HealthAggregator
+from kvstore.agent.health import HealthAggregator, SharedChecks
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
-from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
 
@@ -55,10 +56,12 @@ class _Service:
         *,
         has_process: bool = True,
         restarts: bool = False,
+        shared: SharedChecks | None = None,
     ) -> None:
         """`has_process` is whether the agent starts the service's process, and `restarts` whether
         it restarts it."""
         self.config = config
+        self._shared = shared
         self._extra_results = (CHECK_NAME,) if has_process and restarts else ()
         """Names of health results that do not come from configured checks."""
         self.process: ChildProcess | None = None
@@ -119,7 +122,7 @@ class _Service:
         if prober := confined or self.interception:
             scheduler = Scheduler(prober, eager=True)
         self._scheduler = scheduler
-        self.health.start(scheduler)
+        self.health.start(scheduler, self._shared)
         if self.proxy:
             self.proxy.report_issuers(partial(self.health.set_result, ISSUERS, CheckStatus.UP))
             tasks.append(
@@ -130,7 +133,7 @@ class _Service:
     def stop_checks(self) -> None:
         """Stops the health checks, if they have started."""
         if self._scheduler:
-            self.health.stop(self._scheduler)
+            self.health.stop(self._scheduler, self._shared)
 
     def _report_status(self, status: CheckStatus, text: str) -> None:
         assert self.proxy is not None
@@ -138,6 +141,10 @@ class _Service:
 
     def _update_metadata(self, registered: ServiceConfig) -> None:
         self.registration.set_metadata(registered.metadata)
+
+    @property
+    def check_names(self) -> set[str]:
+        return {*self.config.external_checks, *(each.title for each in self.config.checks)}
 
     @property
     def has_exited(self) -> bool:
@@ -149,15 +156,27 @@ class Agent:
     """The agent process. `run` returns its exit code."""
 
     def __init__(
-        self, config: AgentConfig, client: AsyncClient, on_ready: Callable[[], None] | None = None
+        self,
+        config: AgentConfig,
+        client: AsyncClient,
+        on_ready: Callable[[], None] | None = None,
+        *,
+        host: HostAgent | None = None,
+        read_services: Callable[[], Sequence[ServiceConfig]] | None = None,
     ) -> None:
         """The services in `config` must have IDs and addresses. `on_ready` is called once all
-        proxies accept connections."""
+        proxies accept connections. `read_services` returns the services after a SIGHUP."""
+        self._host = host
+        self._read_services = read_services
+        self._reload_requested = asyncio.Event()
+        self._reloading = asyncio.Lock()
         self._config = config
         self._on_ready = on_ready
         self._client = client
         self._proxy_groups: list[ProxyGroup] = []
         self._prober = Prober()
+        self._host_prober: ProbeRunner = ConfinedProber(self._prober, Confinement.of(config))
+        self._shared = SharedChecks(self._host_prober)
         self._processes: list[ChildProcess] = []
         self._services = [
             _Service(
@@ -165,6 +184,7 @@ class Agent:
                 client,
                 has_process=bool(each.command or config.command),
                 restarts=config.restart,
+                shared=self._shared,
             )
             for each in config.services
         ]
@@ -245,6 +265,8 @@ class Agent:
             await asyncio.gather(*(each.lock_id() for each in self._services))
             if not await self._open_proxies():
                 return AgentExit.STOPPED
+            if self._host:
+                await self._host.open(self._host_prober)
             if self._on_ready:
                 self._on_ready()
             for group in self._proxy_groups:
@@ -260,6 +282,9 @@ class Agent:
         finally:
             for each in self._services:
                 each.id_lock.release()
+            if self._host:
+                await self._host.close()
+            await self._shared.scheduler.close()
             await scheduler.close()
             await self._prober.close()
             await asyncio.gather(*(each.close() for each in self._proxy_groups))
@@ -272,6 +297,9 @@ class Agent:
         """Registers the services and runs until shutdown. Returns the exit code, or None to use the
         applications'."""
         tasks = [task for service in self._services for task in self._start(service, scheduler)]
+        tasks.append(asyncio.create_task(self._reload_on_request(scheduler)))
+        if self._host:
+            tasks.append(asyncio.create_task(self._host.run()))
         if self._config.restart:
             self._restarting = [
                 asyncio.create_task(keep_running(each, partial(self._report_status, each)))
@@ -280,7 +308,10 @@ class Agent:
         watched = () if self._config.restart else self._processes
         exits = {asyncio.ensure_future(each.wait()): each for each in watched}
         stopping = asyncio.ensure_future(self._stop.wait())
-        await asyncio.wait((stopping, *exits, *tasks), return_when=asyncio.FIRST_COMPLETED)
+        while not any(each.done() for each in (stopping, *exits, *tasks)):
+            await asyncio.wait((stopping, *exits, *tasks), return_when=asyncio.FIRST_COMPLETED)
+            # A reload ends the tasks of the services that it changes.
+            tasks = [each for each in tasks if not each.done() or _has_failed(each)]
         stopping.cancel()
         error = next((each.exception() for each in tasks if each.done()), None)
         ended = [process for exit_future, process in exits.items() if exit_future.done()]
@@ -295,9 +326,10 @@ class Agent:
             _LOG.warning("%s %s", ended[0].name, ended[0].exit_description)
         else:
             reason = f"stopped by {self._signal.name}"
-        await self._shut_down(reason)
-        for task in tasks:
-            task.cancel()
+        async with self._reloading:
+            await self._shut_down(reason)
+            for task in tasks:
+                task.cancel()
         await asyncio.gather(*exits, *tasks, return_exceptions=True)
         return code
 
@@ -320,6 +352,54 @@ class Agent:
         else:
             _LOG.error("stopping because of an unexpected error", exc_info=error)
 
+    # ---- reloading -------------------------------------------------------------------------
+
+    async def _reload_on_request(self, scheduler: Scheduler) -> None:
+        while await self._reload_requested.wait():
+            self._reload_requested.clear()
+            try:
+                async with self._reloading:
+                    if self._host:
+                        self._host.reload()
+                    if self._read_services:
+                        await self._replace_services(self._read_services(), scheduler)
+            except (ConfigError, OSError) as error:
+                _LOG.error("cannot reload; keeping the previous definitions: %s", error)
+
+    async def _replace_services(
+        self, configs: Sequence[ServiceConfig], scheduler: Scheduler
+    ) -> None:
+        """Registers new and changed services, then deregisters those that are gone."""
+        previous = {(each.config.service, each.config.id): each for each in self._services}
+        self._services = []
+        for config in configs:
+            service = old = previous.pop((config.service, config.id), None)
+            if service is None or service.config != config or service.registration.rejected:
+                service = _Service(config, self._client, shared=self._shared)
+                service.process = next(iter(self._processes), None)
+                if old:
+                    service.id_lock = old.id_lock
+                    await service.registration.take_over(
+                        old.registration, old.check_names, service.check_names
+                    )
+                for task in self._start(service, scheduler):
+                    task.add_done_callback(self._log_if_failed)  # the other services carry on
+                if old:
+                    old.stop_checks()
+            self._services.append(service)
+        for service in previous.values():
+            service.stop_checks()
+            service.id_lock.release()
+        reason = "its definition was removed"
+        await asyncio.gather(
+            *(each.registration.deregister(reason, 0) for each in previous.values())
+        )
+        _LOG.info("reloaded the definition files")
+
+    def _log_if_failed(self, task: asyncio.Task[None]) -> None:
+        if _has_failed(task):
+            _LOG.error("%s; correct that and reload again", task.exception())
+
     # ---- shutdown --------------------------------------------------------------------------
 
     async def _shut_down(self, reason: str) -> None:
@@ -329,12 +409,20 @@ class Agent:
         await asyncio.gather(*self._restarting, return_exceptions=True)
         for service in self._services:
             service.stop_checks()
-        draining = asyncio.gather(*(self._drain(each, reason) for each in self._services))
+        draining = asyncio.gather(
+            self._drain_host(), *(self._drain(each, reason) for each in self._services)
+        )
         await _wait_either(draining, self._skip_drain)
         if self._skip_drain.is_set():
             _LOG.warning("received a second signal; skipping the drain")
         await self._stop_processes()
         await draining
+
+    async def _drain_host(self) -> None:
+        if self._host:
+            await self._host.deregister()
+            if any(each.running for each in self._processes):
+                await _wait_event(self._skip_drain, self._host.drain_s)
 
     async def _drain(self, service: _Service, reason: str) -> None:
         """Deregisters one service and returns when it has drained."""
@@ -342,6 +430,9 @@ class Agent:
         started_at = clock()
         process = service.process
         service.id_lock.release()  # an agent that starts during the drain is a restart
+        grace_s = service.config.maintenance_grace_s
+        if grace_s and await service.registration.keep_if_out_of_service(grace_s):
+            return
         if service.has_exited and process is not None:
             await service.registration.deregister(f"{process.name} {process.exit_description}", 0.0)
             return
@@ -393,6 +484,12 @@ class Agent:
     def _forward_signal(self, number: signal.Signals) -> None:
         for process in self._processes:
             process.signal(number)
+        if number is signal.SIGHUP:
+            self._reload_requested.set()
+
+
+def _has_failed(task: asyncio.Task[None]) -> bool:
+    return not task.cancelled() and task.exception() is not None
 
 
 async def _wait_either(work: asyncio.Future[Any], event: asyncio.Event) -> None:

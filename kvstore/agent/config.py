@@ -168,6 +168,10 @@ class ServiceConfig:
     checks: tuple[Check, ...] = ()
     external_checks: tuple[str, ...] = ()
     """Names of the checks whose results the application reports to the cluster itself."""
+    shared_checks: tuple[str, ...] = ()
+    """Names of the host's checks, which run once for all services that have them."""
+    maintenance_grace_s: int = 0
+    """How long an instance that is out of service outlasts the agent, for the next start."""
     down_until_passing: bool = False
     """Whether a check that has never passed is DOWN, as in Consul, instead of keeping the instance
     STARTING."""
@@ -408,8 +412,10 @@ def _check_confinement(config: AgentConfig) -> None:
                 f"{each.service}: run_as requires a command in the same service; for a shared "
                 "command, set run_as at the top of the file"
             )
-    if (config.run_as or config.drop_credentials) and not (
-        config.command or any(map(has_process, config.services))
+    if (
+        config.services
+        and (config.run_as or config.drop_credentials)
+        and not (config.command or any(map(has_process, config.services)))
     ):
         flag = "--run-as" if config.run_as else "--drop-credentials"
         raise ConfigError(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -16,7 +16,8 @@ from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.client.registry.values import CheckResult, Status
 from kvstore.model.checks.probes import Target
-from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.scheduler import ProbeRunner, ResultCallback, Scheduler
+from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import (
     CheckStatus,
     ProbeResult,
@@ -26,9 +27,40 @@ from kvstore.model.checks.thresholds import (
 )
 
 _LOG = logging.getLogger(__name__)
+LOCAL_HOST = Target("127.0.0.1", 0)
+"""The target of a host's check that names only a port."""
 
 Report = Callable[[Status, Mapping[str, CheckResult]], None]
 """Receives the aggregate status and the latest result of each check."""
+
+
+class SharedChecks:
+    """Runs each of the host's checks once, and passes its results to all services that have it."""
+
+    def __init__(self, prober: ProbeRunner) -> None:
+        self.scheduler = Scheduler(prober)
+        self._callbacks: dict[str, dict[Hashable, ResultCallback]] = {}
+        self._latest: dict[str, tuple[ThresholdState, ProbeResult]] = {}
+
+    def add(self, key: Hashable, check: Check, on_result: ResultCallback) -> None:
+        identity = repr(replace(check, name=""))
+        self._callbacks.setdefault(identity, {})[key] = on_result
+        if identity not in self.scheduler:
+            self.scheduler.add(identity, check, LOCAL_HOST, partial(self._publish, identity))
+        elif identity in self._latest:
+            on_result(*self._latest[identity])
+
+    def remove(self, key: Hashable) -> None:
+        for identity, callbacks in list(self._callbacks.items()):
+            if callbacks.pop(key, None) and not callbacks:
+                del self._callbacks[identity]
+                self._latest.pop(identity, None)
+                self.scheduler.remove(identity)
+
+    def _publish(self, identity: str, tally: ThresholdState, result: ProbeResult) -> None:
+        self._latest[identity] = tally, result
+        for callback in self._callbacks[identity].values():
+            callback(tally, result)
 
 
 class HealthAggregator:
@@ -59,16 +91,20 @@ class HealthAggregator:
         self._due = now + limits.STARTING_REPORT_S
         """Time at which to next report why the instance is still STARTING."""
 
-    def start(self, scheduler: Scheduler) -> None:
+    def start(self, scheduler: Scheduler, shared: SharedChecks | None = None) -> None:
         self._wait_from(self._clock())
         for index, check in enumerate(self._service.checks):
-            scheduler.add(
-                (id(self), index), check, self._target, partial(self._on_check_result, index)
-            )
+            key, on_result = (id(self), index), partial(self._on_check_result, index)
+            if shared and check.title in self._service.shared_checks:
+                shared.add(key, check, on_result)
+            else:
+                scheduler.add(key, check, self._target, on_result)
 
-    def stop(self, scheduler: Scheduler) -> None:
+    def stop(self, scheduler: Scheduler, shared: SharedChecks | None = None) -> None:
         for index in range(len(self._tallies)):
             scheduler.remove((id(self), index))
+            if shared:
+                shared.remove((id(self), index))
 
     def _on_check_result(self, index: int, tally: ThresholdState, finding: ProbeResult) -> None:
         check = self._service.checks[index]

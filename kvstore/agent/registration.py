@@ -17,7 +17,7 @@ import contextlib
 import logging
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from kvstore.agent.health import result_of
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.results import AckSummary, RegisterResult, StatusResult
-from kvstore.client.registry.values import CheckResult, Instance, Owner, Status
+from kvstore.client.registry.values import CheckResult, Health, Instance, Owner, Selection, Status
 from kvstore.errors import Code
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
@@ -109,6 +109,10 @@ class Registration:
         self._external_checks = external_checks
         self._without_result: list[str] = []
         """External checks that have no result, and must be marked DOWN until they get one."""
+        self._kept_checks: Collection[str] | None = None
+        """After `take_over`, the checks whose stored results still apply."""
+        self._has_same_checks = False
+        self._kept_results: dict[str, CheckResult] = {}
         self._lease = 0
         """0 while the instance is not known to be registered."""
         self._results: Mapping[str, CheckResult] = {}
@@ -127,7 +131,7 @@ class Registration:
         """Whether a registration has ever succeeded."""
         self._tried = False
         """Whether a registration was ever sent. It may have succeeded even without a response."""
-        self._rejected = False
+        self.rejected = False
         self._unavailable_since: float | None = None
         self._wake = asyncio.Event()
         self._closing = False
@@ -146,6 +150,14 @@ class Registration:
             self._run(), name=f"registration {self._instance.id}"
         )
         return self._task
+
+    async def take_over(self, old: Registration, before: set[str], after: set[str]) -> None:
+        """Stops `old`, the same instance's previous definition, without deregistering. `before` and
+        `after` name the checks of both definitions. Must be called before `start`."""
+        await old._stop_task()
+        self._owner = replace(self._owner, token=old._owner.token)
+        self._was_registered, self._tried = True, old._tried
+        self._kept_checks, self._has_same_checks = before & after, before == after
 
     def report(self, status: Status, results: Mapping[str, CheckResult]) -> None:
         """Records the check results and their aggregate status. Changes are sent in the
@@ -225,6 +237,14 @@ class Registration:
         desired = self._instance
         if self._external_checks:
             desired = replace(desired, reported=Status.STARTING)
+        self._kept_results = {}
+        if self._kept_checks is not None and (stored := await self._stored()):
+            results = stored.check_results
+            self._kept_results = {
+                each.name: each for each in results if each.name in self._kept_checks
+            }
+            if self._has_same_checks:  # the cluster keeps the results if the status is unchanged
+                desired = replace(desired, reported=stored.reported)
         if self._draining:
             desired = replace(desired, reported=Status.DRAINING)
         # Shield the request from cancellation: `deregister` must be sure that no registration can
@@ -239,7 +259,12 @@ class Registration:
         self._owner = replace(self._owner, lease=self._lease)
         self._metadata = desired.metadata
         self._reported = {each.name: _result_key(each) for each in response.instance.check_results}
-        self._without_result = list(self._external_checks)
+        self._without_result = [
+            each for each in self._external_checks if each not in self._reported
+        ]
+        # Last in, first out: a passing result must not precede a missing one.
+        self._without_result.sort(key=lambda name: name not in self._kept_results)
+        self._kept_checks = None
         self._drained = desired.reported is Status.DRAINING
         _LOG.info(
             "registered %s%s as %s",
@@ -250,6 +275,17 @@ class Registration:
         )
         self._was_registered = True
 
+    async def _stored(self) -> Instance | None:
+        """Returns the instance as the cluster has it."""
+        found = await self._registry.get_instances(
+            self._instance.service,
+            namespace=self._instance.namespace,
+            selection=Selection(Health.ALL, include_standby=True),
+            linearizable=True,
+            timeout=self._request_timeout_s(),
+        )
+        return next((each for each in found.instances if each.id == self._instance.id), None)
+
     async def _heartbeat(self) -> None:
         response = await self._registry.heartbeat([self._lease], timeout=self._request_timeout_s())
         if not response.ttl_s[0]:
@@ -258,8 +294,8 @@ class Registration:
 
     async def _report_missing_result(self) -> None:
         name, text = self._without_result[-1], "waiting for the first update"
-        result = result_of(name, CheckStatus.DOWN, text)
-        await self._set_status(f"{name}: {text}", check=result)
+        result = self._kept_results.get(name) or result_of(name, CheckStatus.DOWN, text)
+        await self._set_status(f"{name}: {_summary(result)}", check=result)
         self._without_result.pop()
 
     async def _drain(self) -> None:
@@ -318,7 +354,7 @@ class Registration:
         """Handles a failed request, logging once per outage."""
         final = error.code in PERMANENT_ERRORS
         if final and not self._was_registered:
-            self._rejected = True
+            self.rejected = True
             raise RegistrationRejectedError(
                 f"the cluster rejected {self._qualified_id()}: {error.message}"
             ) from None
@@ -376,6 +412,18 @@ class Registration:
             with contextlib.suppress(KvError):
                 await self._heartbeat()
 
+    async def keep_if_out_of_service(self, grace_s: int) -> bool:
+        """Stops, and returns whether the instance is out of service and stays for `grace_s`."""
+        with contextlib.suppress(KvError, TimeoutError):
+            async with asyncio.timeout(limits.DEREGISTER_S):
+                await self._stop_task()
+                stored = await self._stored() if self._lease else None
+                if stored and stored.override is Status.OUT_OF_SERVICE:
+                    self._instance = replace(self._instance, grace_s=grace_s, reported=Status.DOWN)
+                    await self._register()
+                    return True
+        return False
+
     async def deregister(self, reason: str, wait_s: float) -> bool:
         """Removes the instance and waits up to `wait_s` for subscribers to acknowledge.
 
@@ -388,7 +436,7 @@ class Registration:
         try:
             async with asyncio.timeout(deadline_s):
                 await self._stop_task()
-                if not self._tried or self._rejected:
+                if not self._tried or self.rejected:
                     return True
                 response = await self._registry.deregister(
                     self._instance.service,

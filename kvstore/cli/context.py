@@ -99,6 +99,11 @@ class Session:
         """Whether a flag or environment variable provides credentials."""
         return any(self._values[name] for name in ("user", "token", "auth_jwt_token"))
 
+    @property
+    def token(self) -> str:
+        """The token from a flag or environment variable, or ""."""
+        return str(self._login.get("token", ""))
+
     def connect_async(self, **changes: Any) -> AsyncClient:
         """Returns a new asyncio client with the session's settings, overridden by `changes`. The
         caller must close it."""

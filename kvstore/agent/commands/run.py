@@ -7,6 +7,7 @@ import socket
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -215,11 +216,18 @@ def run(session: Session, /, **options: Any) -> None:
     """
     with config_errors_as_usage():
         warnings: list[str] = []
-        config = _config(options, session, warnings)
+        hosting = next((each for each in _ADDONS if each.wants_host_agent(options)), None)
+        source = next((each for each in _SOURCES if options[each.source]), None)
+        config = _config(options, session, warnings, source, hosting)
         _apply_cluster_config(config.cluster, session)
         config = _with_defaults(config, session.endpoints)
         login = _login(config, session)
-    sys.exit(_run(config, session, login, options["log_level"], warnings))
+        parts: dict[str, Any] = {}
+        if hosting:
+            parts["host"] = hosting.host_agent({**options, **_timeouts(options)}, session)
+        elif source:
+            parts["read_services"] = partial(_reread_source, source, options, session)
+    sys.exit(_run(config, session, login, options["log_level"], warnings, **parts))
 
 
 def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
@@ -257,13 +265,25 @@ def _explicit_options() -> dict[str, str]:
     }
 
 
-def _config(options: dict[str, Any], session: Session, warnings: list[str]) -> AgentConfig:
+def _config(
+    options: dict[str, Any],
+    session: Session,
+    warnings: list[str],
+    source: AgentAddon | None,
+    hosting: AgentAddon | None,
+) -> AgentConfig:
     """Builds the configuration from the command line and any files, and adds to `warnings`."""
     command = options["command"]
     explicit = _explicit_options()
-    source = next((each for each in _SOURCES if options[each.source]), None)
-    if source and options["config"] is None:
-        services = _read_source(source, options, session, warnings)
+    if hosting and not (options["service"] or options["config"]):
+        allowed = _ALLOWED_WITH_SOURCE - {"grace"} | {hosting.source}
+        if unused := [flag for name, flag in explicit.items() if name not in allowed]:
+            raise ConfigError(f"{unused[0]} requires --service")
+        config = AgentConfig(services=(), command=command)
+    elif source and not hosting and options["config"] is None:
+        _reject_other_options(source.source, _ALLOWED_WITH_SOURCE)
+        if not (services := _read_source(source, options, session, warnings)):
+            raise ConfigError(f"{explicit[source.source]}: the files define no service")
         config = AgentConfig(services=services, command=command)
     elif options["config"] is not None:
         from kvstore.agent.config_file import read_config
@@ -314,12 +334,22 @@ def _reject_other_options(option: str, allowed: frozenset[str]) -> None:
 def _read_source(
     addon: AgentAddon, options: dict[str, Any], session: Session, warnings: list[str]
 ) -> tuple[ServiceConfig, ...]:
-    _reject_other_options(addon.source, _ALLOWED_WITH_SOURCE)
     address = options["address"]
     if not address or is_wildcard(address):
-        address = detect_local_address(session.endpoints)
+        # A reload must not rename the instances.
+        address = options["address"] = detect_local_address(session.endpoints)
     services = addon.read_services(options[addon.source], address, warnings)
     return tuple(replace(each, **_timeouts(options)) for each in services)
+
+
+def _reread_source(
+    addon: AgentAddon, options: dict[str, Any], session: Session
+) -> tuple[ServiceConfig, ...]:
+    warnings: list[str] = []
+    services = _read_source(addon, options, session, warnings)
+    for warning in warnings:
+        logging.getLogger(__name__).warning("%s", warning)
+    return services
 
 
 def _timeouts(options: dict[str, Any]) -> dict[str, Any]:
@@ -414,6 +444,7 @@ def _run(
     login: dict[str, Any],
     level: str,
     warnings: Iterable[str],
+    **parts: Any,
 ) -> int:
     with importing_grpc():
         from kvstore.agent.agent import Agent
@@ -421,6 +452,6 @@ def _run(
     async def main(client: AsyncClient) -> int:
         for warning in warnings:
             logging.getLogger(Agent.__module__).warning("%s", warning)
-        return await Agent(config, client).run()
+        return await Agent(config, client, **parts).run()
 
     return run_agent(session, login, level, main)

@@ -3,7 +3,8 @@
 Start with the routes in `app`, and with `view`, which presents the catalog as Consul's nodes,
 services and checks. `model` defines how Consul's records are stored. `federation` queries other
 datacenters, and `dns` adds them and prepared queries to the DNS server. `component` validates the
-flags. `importer` and `config_files` read an existing Consul deployment.
+flags. `importer` and `config_files` read an existing Consul deployment, and `local_agent` replaces
+the Consul agent on a host.
 """
 
 from kvstore.base.extension import Extension, LocalPort

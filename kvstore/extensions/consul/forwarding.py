@@ -26,7 +26,7 @@ from kvstore.frontends.http.context import ServerContext
 
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""
-_REQUEST_HEADERS: Final = (
+REQUEST_HEADERS: Final = (
     "Accept",
     "Accept-Encoding",
     "Authorization",
@@ -94,7 +94,7 @@ class DatacenterForwarder:
                 f"No path to datacenter: forwarding to {remote.name} loops back to {self._own}; "
                 "check --remote-datacenter",
             )
-        headers = {name: text for name in _REQUEST_HEADERS if (text := request.headers.get(name))}
+        headers = {name: text for name in REQUEST_HEADERS if (text := request.headers.get(name))}
         headers[FORWARDED_BY_HEADER] = f"{forwarded_by},{self._own}" if forwarded_by else self._own
         waits_s = req.wait_s * (1 + 1 / limits.WAIT_JITTER_DIVISOR) if req.index else 0.0
         body = await req.body()
@@ -106,7 +106,7 @@ class DatacenterForwarder:
                 body,
                 timeout_s=waits_s + RESPONSE_TIMEOUT_S,
             ) as connection:
-                return await _relay_response(request, connection)
+                return await relay_response(request, connection)
         except (DatacenterUnreachableError, BadResponseError, TimeoutError) as error:
             raise ApiError(
                 HTTPStatus.INTERNAL_SERVER_ERROR, f"No path to datacenter {remote.name}: {error}"
@@ -118,7 +118,7 @@ class DatacenterForwarder:
         return ConsulResult(await self._datacenters.by_distance())
 
 
-async def _relay_response(request: web.Request, connection: Connection) -> web.StreamResponse:
+async def relay_response(request: web.Request, connection: Connection) -> web.StreamResponse:
     """Streams the remote response to the client. Raises `BadResponseError` only before the headers
     are sent."""
     status, remote_headers = await connection.head()

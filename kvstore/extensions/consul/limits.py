@@ -94,6 +94,33 @@ CHANGE_ATTEMPTS: Final = 10
 NODE_ATTEMPTS: Final = 6
 
 
+# ---- the local agent -----------------------------------------------------------------------------
+
+
+LOCAL_SERVICES_MAX: Final = 1024
+LOCAL_CHECKS_MAX: Final = 4096
+HOLD_S: Final = 7.0
+"""How long a request waits for a member with a leader, like Consul's `rpc_hold_timeout`."""
+RETRY_S: Final = 0.2
+MEMBER_PROBE_S: Final = 1.0
+"""Interval and timeout of the probes that detect a stalled or partitioned member."""
+SYNC_WAIT_S: Final = 2.0
+"""How long a local write, the startup and each step of the shutdown wait for the catalog."""
+SYNC_INTERVAL_MIN_S: Final = 1.0
+SYNC_INTERVAL_MAX_S: Final = 30.0
+"""Range of the time between two comparisons with the catalog."""
+OUTPUT_SYNC_S: Final = 300.0
+"""Delay of a change to a check's output alone, like Consul's `check_update_interval`."""
+DECISIONS_MAX: Final = 10_000
+"""Authorization decisions that are kept for the time in which no member responds."""
+DNS_TIMEOUT_S: Final = 4.0
+DNS_NEXT_MEMBER_S: Final = 0.3
+"""Time without a response after which a DNS query is also sent to the next member."""
+DNS_CLIENTS_MAX: Final = 512
+"""Limit on concurrent UDP queries, and on TCP connections."""
+DNS_IDLE_S: Final = 10.0
+
+
 # ---- requests to other datacenters ---------------------------------------------------------------
 
 

@@ -65,7 +65,7 @@ class ConsulRequest:
         """The client's permissions; None means unrestricted. Refreshed after waiting."""
         self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
-        self.wait_s = _with_jitter(self._wait())
+        self.wait_s = _with_jitter(self.requested_wait_s())
         """Maximum time that a blocking query waits for a change."""
 
     @property
@@ -119,7 +119,7 @@ class ConsulRequest:
             return True
         raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
 
-    def _wait(self) -> float:
+    def requested_wait_s(self) -> float:
         text = self.text("wait")
         try:
             seconds = parse_duration(text) if text else 0.0
@@ -130,7 +130,9 @@ class ConsulRequest:
     def blocking(self) -> SharedWait:
         """Returns the context in which to wait for a change. Identical queries share the wait."""
         return SharedWait(
-            self.request, partial(_with_jitter, self._wait()), shared=not self.has("consistent")
+            self.request,
+            partial(_with_jitter, self.requested_wait_s()),
+            shared=not self.has("consistent"),
         )
 
     # ---- body ----------------------------------------------------------------------------

@@ -66,7 +66,7 @@ class OriginPolicy:
                     "header."
                 ),
             )
-        if self._authenticator.enabled:
+        if self._requires_credentials():
             return None  # browsers send credentials only to the host name that issued them
         name = name_of(host)
         if not (request.secure or address_of(name) is not None or self._is_own_name(name)):
@@ -80,6 +80,9 @@ class OriginPolicy:
         """Raises `ApiError` if the request is a write from a disallowed origin."""
         if request.method not in READ_METHODS and (denial := self.denial(request)):
             raise ApiError(HTTPStatus.FORBIDDEN, f"{denial[0]}; see --cors")
+
+    def _requires_credentials(self) -> bool:
+        return self._authenticator.enabled
 
     def _is_own_name(self, name: str) -> bool:
         return name in self._names or name.endswith(f".{LOCAL_NAME}")

@@ -1,15 +1,26 @@
-"""Support for Consul's service definition files in `kvstore agent run --consul-config`."""
+"""Consul's options of `kvstore agent run`: definition files, and those of `local_agent`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from kvstore.agent.addon import AgentAddon
-from kvstore.agent.config import ServiceConfig
+from kvstore.agent.addon import AgentAddon, HostAgent
+from kvstore.agent.config import ConfigError, ServiceConfig
+from kvstore.cli.context import Session
+
+_LISTENER_OPTIONS = (
+    "consul_endpoints",
+    "listen_dns",
+    "dns_endpoints",
+    "node",
+    "data_dir",
+    "enable_script_checks",
+    "host_whitelist",
+)
 
 
 class _DefinitionFiles(AgentAddon):
@@ -21,8 +32,56 @@ class _DefinitionFiles(AgentAddon):
             help="Consul service definition file (JSON or HCL), or a directory of them "
             "(repeatable).",
         ),
+        click.option(
+            "--listen-consul",
+            is_flag=False,
+            flag_value="localhost:8500",
+            metavar="[ADDRESSES]",
+            help="Replace this host's Consul agent, and serve its HTTP API.  [without a value: "
+            "localhost:8500]",
+        ),
+        click.option(
+            "--consul-endpoints",
+            metavar="URLS",
+            help="The members' Consul addresses.  [default: the hosts of --endpoints, with port "
+            "8500, or 8501 with TLS]",
+        ),
+        click.option(
+            "--listen-dns",
+            is_flag=False,
+            flag_value="localhost:8600",
+            metavar="[ADDRESSES]",
+            help="Forward DNS queries to the members.  [without a value: localhost:8600]",
+        ),
+        click.option(
+            "--dns-endpoints",
+            metavar="ADDRESSES",
+            help="The members' DNS addresses.  [default: the hosts of --consul-endpoints, with "
+            "port 8600]",
+        ),
+        click.option("--node", help="Consul node name.  [default: node_name, or the host name]"),
+        click.option(
+            "--data-dir",
+            metavar="PATH",
+            help="Directory for what is registered through --listen-consul.  [default: data_dir, "
+            "or ~/.local/state/kvstore]",
+        ),
+        click.option(
+            "--enable-script-checks",
+            is_flag=True,
+            help="Let clients of --listen-consul register checks that run commands.",
+        ),
+        click.option(
+            "--host-whitelist",
+            metavar="NAMES",
+            help="Host names that --listen-consul accepts in requests.  [default: all]",
+        ),
     )
-    examples = ("kvstore agent run --consul-config /etc/consul.d",)
+    agent_wide_options = ("listen_consul", *_LISTENER_OPTIONS)
+    examples = (
+        "kvstore agent run --consul-config /etc/consul.d",
+        "kvstore agent run --consul-config /etc/consul.d --listen-consul --listen-dns",
+    )
     source = "consul_config"
     source_hint = "for Consul's service definitions, use --consul-config"
 
@@ -30,12 +89,23 @@ class _DefinitionFiles(AgentAddon):
         self, value: Any, address: str, warnings: list[str]
     ) -> Sequence[ServiceConfig]:
         from kvstore.extensions.consul.config_files.files import read_definitions
-        from kvstore.extensions.consul.config_files.services import services_of
+        from kvstore.extensions.consul.config_files.services import registry_services
 
         found = read_definitions(value)
-        services = services_of(found, address)
+        services = registry_services(found, address)
         warnings += found.warnings
         return services
+
+    def wants_host_agent(self, options: Mapping[str, Any]) -> bool:
+        for name in _LISTENER_OPTIONS:
+            if options[name] and not options["listen_consul"]:
+                raise ConfigError(f"--{name.replace('_', '-')} requires --listen-consul")
+        return bool(options["listen_consul"])
+
+    def host_agent(self, options: Mapping[str, Any], session: Session) -> HostAgent:
+        from kvstore.extensions.consul.local_agent import LocalAgent
+
+        return LocalAgent(options, session)
 
 
 ADDON = _DefinitionFiles()

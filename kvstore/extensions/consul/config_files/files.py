@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -30,11 +30,16 @@ class Definitions:
     checks: list[Definition] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     """Messages about the files and settings that have no effect."""
+    setting_types: Mapping[str, type] = field(default_factory=dict)
+    """The agent settings to extract, by dotted name, such as `acl.tokens.agent`."""
+    settings: dict[str, Any] = field(default_factory=dict)
 
 
-def read_definitions(paths: Iterable[Path]) -> Definitions:
+def read_definitions(
+    paths: Iterable[Path], setting_types: Mapping[str, type] | None = None
+) -> Definitions:
     """Reads files and directories. Raises ConfigError, or OSError if one is unreadable."""
-    found = Definitions()
+    found = Definitions(setting_types=setting_types or {})
     for path in paths:
         for each in _directory_files(path, found) if path.is_dir() else (path,):
             with each.open("rb") as file:
@@ -57,21 +62,47 @@ def parse_definitions(content: bytes, source: str, found: Definitions) -> None:
     """Adds the definitions in one file to `found`. Raises ConfigError."""
     try:
         document = _parse(content, source)
-        ignored = []
-        for key, value in document.items():
+        ignored: list[str] = []
+        # Consul loads `services` before `service`, and the later definition of an ID applies.
+        for key, value in sorted(document.items(), key=lambda item: not item[0].endswith("s")):
             kind = key.lower().removesuffix("s")
             if kind in ("service", "check"):
                 target = found.services if kind == "service" else found.checks
                 target += (Definition(source, each) for each in objects_of(value, key))
             else:
-                ignored.append(key)
+                ignored += _read_setting(key.lower(), value, found)
     except ValueError as error:
         raise ConfigError(f"{source}: {error}") from None
     if ignored:
         found.warnings.append(
-            f"{source}: ignoring settings that do not define a service or a check: "
+            f"{source}: ignoring settings that have no effect on this agent: "
             f"{', '.join(ignored)!r:.500}"
         )
+
+
+def _read_setting(name: str, value: Any, found: Definitions) -> Iterator[str]:
+    """Stores a setting or a block of them, and yields the names of those that are unknown."""
+    kind = found.setting_types.get(name)
+    if kind is dict:
+        pairs = {key: str(each) for key, each in merged_blocks(value, name).items()}
+        found.settings.setdefault(name, {}).update(pairs)
+    elif kind is not None and value is not None:
+        if type(value) is not kind or not str(value).isprintable():
+            raise ValueError(
+                f"{name} must be {'true or false' if kind is bool else 'one line of text'}"
+            )
+        found.settings[name] = value
+    elif any(each.startswith(f"{name}.") for each in found.setting_types):
+        for block in objects_of(value, name):
+            for key, each in block.items():
+                yield from _read_setting(f"{name}.{key.lower()}", each, found)
+    else:
+        yield name
+
+
+def merged_blocks(value: Any, key: str) -> dict[str, Any]:
+    """Merges a block that is repeated, or written as a list of objects. Raises ValueError."""
+    return {name: each for block in objects_of(value, key) for name, each in block.items()}
 
 
 def _parse(content: bytes, source: str) -> dict[str, Any]:

@@ -168,16 +168,16 @@ class RemoteDatacenter:
         servers = list(self._servers)
         last = servers[-1]
         for server in servers:
-            request = _encode_request(method, target, {"Host": server.name, **headers}, body)
+            request = encode_request(method, target, {"Host": server.name, **headers}, body)
             try:
                 connection = await self._acquire(server, fresh=method not in _SAFE)
             except OSError as error:
-                errors.append(f"{server.url}: {_describe_error(error)}")
+                errors.append(f"{server.url}: {describe_os_error(error)}")
                 continue
             try:
                 connection = await self._send(server, connection, request, method, timeout_s)
             except OSError as error:
-                errors.append(f"{server.url}: {_describe_error(error)}")
+                errors.append(f"{server.url}: {describe_os_error(error)}")
                 if method not in _SAFE:
                     self.failed += 1
                     raise DatacenterUnreachableError(
@@ -267,7 +267,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _encode_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
+def encode_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
     """Serializes a request."""
     lines = [
         f"{method} {target} HTTP/1.1",
@@ -281,7 +281,7 @@ def _encode_request(method: str, target: str, headers: Mapping[str, str], body: 
     return "\r\n".join((*lines, "", "")).encode("utf-8", "surrogateescape") + body
 
 
-def _describe_error(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """Returns a short description of a connection error."""
     if isinstance(error, ssl.SSLError):
         return describe_error(error)

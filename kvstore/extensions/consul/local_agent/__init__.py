@@ -1,0 +1,284 @@
+"""A replacement for the Consul agent on a host: `kvstore agent run --listen-consul`.
+
+    applications ─► api ─► state ─► sync ─┐
+                     └────────────────────┴─► members ─► a member's Consul API
+    resolvers ────► dns ───────────────────────────────► a member's DNS server
+
+It uses only the members' Consul API, because Consul's tokens are valid nowhere else. This module
+reads the settings, and starts and stops the parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Coroutine, Mapping
+from contextlib import AsyncExitStack
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+from kvstore.agent.commands.common import detect_local_address
+from kvstore.agent.config import ConfigError
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.listeners import raise_file_limit
+from kvstore.base.tls_contexts import web_context
+from kvstore.cli.context import Session
+from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
+from kvstore.extensions.consul.config_files.services import host_definitions
+from kvstore.extensions.consul.local_agent.api import LocalApi
+from kvstore.extensions.consul.local_agent.dns import DnsForwarder
+from kvstore.extensions.consul.local_agent.members import Members
+from kvstore.extensions.consul.local_agent.state import LocalState
+from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
+from kvstore.extensions.consul.nodes import ConsulNode, node_id
+from kvstore.frontends.http.cross_origin import host_check
+from kvstore.frontends.http.server import HttpServer
+from kvstore.model.addresses import is_wildcard
+from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
+from kvstore.server.binding import bind_all, bind_dns
+from kvstore.server.exits import ServerStopError
+from kvstore.server.urls import ListenUrl, check_advertised, parse_listen
+
+_LOG = logging.getLogger(__name__)
+_STARTUP_SETTINGS: Final[Mapping[str, type]] = {
+    **dict.fromkeys(("node_name", "advertise_addr", "bind_addr", "data_dir"), str),
+    **dict.fromkeys(("enable_script_checks", "leave_on_terminate"), bool),
+}
+SETTINGS: Final[Mapping[str, type]] = {
+    **_STARTUP_SETTINGS,
+    **dict.fromkeys(
+        ("acl.tokens.default", "acl.tokens.agent", "acl_token", "acl_agent_token"), str
+    ),
+    "acl.tokens.config_file_service_registration": str,
+    "node_meta": dict,
+}
+"""The settings in Consul's configuration files that have an effect."""
+
+
+class LocalAgent:
+    """Implements `kvstore.agent.addon.HostAgent`."""
+
+    def __init__(self, options: Mapping[str, Any], session: Session) -> None:
+        """Raises ConfigError or OSError."""
+        self.drain_s: float = options["drain_s"]
+        self._options, self._tls, self._own_token = options, session.tls, session.token
+        self._found = read_definitions(options["consul_config"], SETTINGS)
+        settings = self._found.settings
+        if session.has_credentials and not self._own_token:
+            self._found.warnings.append("--user does not apply to --listen-consul; use --token")
+        scheme = "https" if self._tls["ca"] or self._tls["cert"] else "http"
+        urls = _urls(options, "consul_endpoints", scheme) or [
+            _with_port(each if "://" in each else f"{scheme}://{each}", 8500, 8501)
+            for each in session.endpoints
+        ]
+        self._members = Members(list(dict.fromkeys(urls)), self._tls_context)
+        self._listen, self._listen_dns = (
+            _listen_urls(options, "listen_consul"),
+            _listen_urls(options, "listen_dns"),
+        )
+        dns_urls = _urls(options, "dns_endpoints") or [
+            _with_port(each, 8600, 8600) for each in urls
+        ]
+        self._dns_members = [
+            (each.hostname or "", each.port or 0) for each in map(urlsplit, dns_urls)
+        ]
+        self._check_dns()
+        name = options["node"] or settings.get("node_name") or socket.gethostname()
+        address = options["address"] or settings.get("advertise_addr") or settings.get("bind_addr")
+        if not address or is_wildcard(address.strip("[]")):
+            address = detect_local_address(urls)
+        elif "{{" in address:
+            raise ConfigError(
+                f"cannot evaluate the address template {address!r:.80}; set --address"
+            )
+        self._node = ConsulNode(name, address, node_id(f"agent {name}"), settings.get("node_meta"))
+        self._files = host_definitions(self._found, address)
+        self._leaves = settings.get("leave_on_terminate", True)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._stack = AsyncExitStack()
+
+    def _check_dns(self) -> None:
+        if self._options["dns_endpoints"] and not self._listen_dns:
+            raise ConfigError("--dns-endpoints requires --listen-dns")
+        for host, port in self._dns_members:
+            for url in self._listen_dns:
+                is_comparable = not is_wildcard(url.host) or host in (
+                    "localhost",
+                    "127.0.0.1",
+                    "::1",
+                )
+                if is_comparable and url.conflicts_with(ListenUrl("", host, port)):
+                    raise ConfigError(
+                        f"--listen-dns forwards to itself at {host}:{port}; set --dns-endpoints"
+                    )
+
+    def _tokens(self, found: Definitions) -> Tokens:
+        setting = found.settings.get
+        default = setting("acl.tokens.default") or setting("acl_token", "")
+        return Tokens(
+            # Without a token, a member would identify the client by the agent's certificate.
+            default or ("anonymous" if self._tls["cert"] else ""),
+            setting("acl.tokens.agent") or setting("acl_agent_token") or self._own_token or default,
+            setting("acl.tokens.config_file_service_registration") or self._own_token or default,
+        )
+
+    def _tls_context(self) -> ssl.SSLContext:
+        files = [self._tls[name] for name in ("ca", "cert", "key")]
+        versions = tuple(os.stat(each).st_mtime_ns for each in files if each)
+        return _load_tls(*files, self._tls["verify"], versions)
+
+    async def open(self, prober: ProbeRunner) -> None:
+        options, stack = self._options, self._stack
+        _warn(self._found)
+        raise_file_limit()  # each blocking query takes two connections
+        stack.callback(self._members.close)
+        self._state = self._open_state(prober)
+        self._sync = CatalogSync(
+            self._state, self._members, self._node, self._tokens(self._found), options["ttl_s"]
+        )
+        stack.push_async_callback(self._leave)
+        hosts = _items(options["host_whitelist"])
+        app = web.Application(middlewares=[host_check(hosts)] if hosts else [])
+        api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
+        app.router.add_route("*", "/{path:.*}", api.handle)
+        server = HttpServer(app, "consul")
+        await server.prepare()
+        stack.push_async_callback(server.stop)
+        try:
+            await server.start(bind_all(self._listen, "listen-consul"))
+            self._start(DnsForwarder(self._dns_members).serve(bind_dns(self._listen_dns)))
+        except ServerStopError as error:
+            raise StartError(AgentExit.FAILED, error.message) from None
+        _LOG.info("serving Consul's API on %s", options["listen_consul"])
+
+    def _open_state(self, prober: ProbeRunner) -> LocalState:
+        settings, stack = self._found.settings, self._stack
+        default = Path(
+            os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore"
+        )
+        directory = Path(self._options["data_dir"] or settings.get("data_dir") or default)
+        path = directory / "kvstore-agent.json"
+        scheduler = Scheduler(prober)
+        stack.push_async_callback(scheduler.close)
+        scripts = self._options["enable_script_checks"] or settings.get(
+            "enable_script_checks", False
+        )
+        state = LocalState(path, scheduler, allows_scripts=scripts)
+        try:
+            state.apply_files(self._files)
+        except ValueError as error:
+            raise StartError(AgentExit.USAGE, f"--consul-config: {error}") from None
+        try:
+            directory.mkdir(0o700, parents=True, exist_ok=True)
+            lock = os.open(path.with_suffix(".lock"), os.O_CREAT | os.O_WRONLY, 0o600)
+            stack.callback(os.close, lock)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            state.restore()
+        except (OSError, ValueError) as error:
+            reason = "another agent is using it" if isinstance(error, BlockingIOError) else error
+            raise StartError(
+                AgentExit.FAILED,
+                f"cannot load {path}: {reason}; correct that, or set another --data-dir",
+            ) from None
+        stack.push_async_callback(state.try_save)
+        return state
+
+    def _start(self, *work: Coroutine[Any, Any, None]) -> None:
+        self._tasks += map(asyncio.create_task, work)
+
+    async def run(self) -> None:
+        sync = self._sync
+        self._start(
+            sync.run(),
+            sync.watch(),
+            sync.send_heartbeats(),
+            self._members.monitor(),
+            self._state.maintain(),
+        )
+        await asyncio.gather(*self._tasks)
+
+    def reload(self) -> None:
+        found = read_definitions(self._options["consul_config"], SETTINGS)
+        try:
+            self._state.apply_files(host_definitions(found, self._node.address))
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        self._sync.tokens = self._tokens(found)
+        self._sync.node = self._node._replace(meta=found.settings.get("node_meta"))
+        for name in _STARTUP_SETTINGS:
+            if found.settings.get(name) != self._found.settings.get(name):
+                found.warnings.append(f"{name} has changed, which takes effect at the next start")
+        _warn(found)
+        _LOG.info("reloaded the definition files")
+
+    async def deregister(self) -> None:
+        if self._leaves and self._sync.has_joined:
+            self._sync.is_leaving = True
+            await self._sync.flush()
+
+    async def _leave(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._leaves and self._sync.has_joined:
+            await self._sync.leave()
+
+    async def close(self) -> None:
+        await self._stack.aclose()
+
+
+def _warn(found: Definitions) -> None:
+    for warning in found.warnings:
+        _LOG.warning("%s", warning)
+
+
+@lru_cache(maxsize=1)
+def _load_tls(
+    ca: str | None, cert: str | None, key: str | None, verify: bool, _versions: object
+) -> ssl.SSLContext:
+    context = web_context(ca)
+    if cert:
+        context.load_cert_chain(cert, key)
+    if not verify:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def _items(text: str | None) -> list[str]:
+    return (text or "").replace(",", " ").split()
+
+
+def _urls(options: Mapping[str, Any], name: str, scheme: str = "http") -> list[str]:
+    """Returns an option's addresses as URLs. A port alone is on loopback."""
+    urls = []
+    for text in _items(options[name]):
+        text = f"localhost:{text}" if text.isdigit() else text.rstrip("/")
+        urls.append(url := text if "://" in text else f"{scheme}://{text}")
+        is_listener = name.startswith("listen")
+        try:
+            (parse_listen if is_listener else check_advertised)(url)
+            if not url.startswith("http://" if is_listener else "http"):
+                raise ValueError(f"unsupported scheme in {url!r}; use host:port")
+        except ValueError as error:
+            raise ConfigError(f"--{name.replace('_', '-')}: {error}") from None
+    return urls
+
+
+def _listen_urls(options: Mapping[str, Any], name: str) -> list[ListenUrl]:
+    return [parse_listen(each) for each in _urls(options, name)]
+
+
+def _with_port(url: str, port: int, tls_port: int) -> str:
+    parts = urlsplit(url)
+    if not (parts.scheme.startswith("http") and parts.hostname):
+        raise ConfigError(f"endpoint {url} has no host; set --consul-endpoints")
+    is_tls = parts.scheme == "https"
+    return ListenUrl("", parts.hostname, 0, tls=is_tls).with_port(tls_port if is_tls else port).text

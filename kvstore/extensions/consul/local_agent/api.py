@@ -1,0 +1,498 @@
+"""The agent's HTTP API: serves `/v1/agent/` from the local state, and forwards everything else.
+
+The members decide what a token may do. A request has the client's token or the default token, and
+never the agent's own credentials.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from aiohttp import web
+
+from kvstore import __version__
+from kvstore.base.bounded_cache import BoundedCache
+from kvstore.base.request_budget import BufferReservation
+from kvstore.errors import EtcdError
+from kvstore.extensions.consul import agent as member_api
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
+from kvstore.extensions.consul.check_definitions import STATUSES
+from kvstore.extensions.consul.check_states import CheckState
+from kvstore.extensions.consul.cluster import _DEBUG_CONFIG, CONSUL_VERSION
+from kvstore.extensions.consul.config_files.services import embedded_checks
+from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
+from kvstore.extensions.consul.forwarding import REQUEST_HEADERS, relay_response
+from kvstore.extensions.consul.local_agent.members import (
+    AGENT_HEADER,
+    MemberRequest,
+    Members,
+    NoMemberError,
+)
+from kvstore.extensions.consul.local_agent.state import (
+    LocalCheck,
+    LocalService,
+    LocalState,
+    maintenance_id,
+)
+from kvstore.extensions.consul.local_agent.sync import CatalogSync
+from kvstore.extensions.consul.request import ConsulRequest
+from kvstore.extensions.consul.response import (
+    EMPTY,
+    ConsulResult,
+    error_response,
+    respond,
+    to_api_error,
+)
+from kvstore.extensions.consul.rows import Row, check_row, worst, worst_of
+from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.cross_origin import LOCAL_NAME, READ_METHODS, OriginPolicy
+from kvstore.model.addresses import is_wildcard
+
+Resource = tuple[str, str]
+"""The kind and the name of what an ACL rule protects."""
+_IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")
+_FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/version")
+_AUTHORIZE_BATCH: Final = 64
+"""Consul's limit for `internal/acl/authorize`."""
+
+
+class _LocalOrigins(OriginPolicy):
+    """Always checks the host name, because a request without credentials has the default token."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._listed = ()
+        self._names = {*names, socket.gethostname().lower(), LOCAL_NAME}
+
+    def _requires_credentials(self) -> bool:
+        return False
+
+
+class LocalApi(HttpApi):
+    """Handles the requests of --listen-consul."""
+
+    def __init__(
+        self,
+        state: LocalState,
+        sync: CatalogSync,
+        members: Members,
+        reload: Callable[[], None],
+        hosts: Iterable[str],
+    ) -> None:
+        self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
+        self._origins = _LocalOrigins(hosts)
+        self._decisions: BoundedCache[bytes, bool] = BoundedCache(limits.DECISIONS_MAX)
+        self._routes: dict[str, tuple[str, Callable[[ConsulRequest], Awaitable[ConsulResult]]]] = {
+            "self": ("GET", self._self),
+            "reload": ("PUT", self._reload),
+            "maintenance": ("PUT", partial(self._set_maintenance, "node")),
+            "services": ("GET", self._services),
+            "service/register": ("PUT", self._register),
+            "service/deregister/": ("PUT", self._deregister),
+            "service/maintenance/": ("PUT", partial(self._set_maintenance, "service")),
+            "service/": ("GET", self._service),
+            "checks": ("GET", self._checks),
+            "check/register": ("PUT", self._add_check),
+            "check/deregister/": ("PUT", self._remove_check),
+            "check/pass/": ("PUT", partial(self._update_check, "passing")),
+            "check/warn/": ("PUT", partial(self._update_check, "warning")),
+            "check/fail/": ("PUT", partial(self._update_check, "critical")),
+            "check/update/": ("PUT", partial(self._update_check, "")),
+            "health/service/id/": ("GET", self._health_by_id),
+            "health/service/name/": ("GET", self._health_by_name),
+        }
+        """The first match applies. A final slash is followed by a name."""
+
+    def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
+        if isinstance(error, EtcdError):
+            error = to_api_error(error)
+        elif isinstance(error, BodyTooLargeError):
+            error = ApiError(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"Request body too large: {error}"
+            )
+        elif isinstance(error, ValueError):
+            error = ApiError(HTTPStatus.BAD_REQUEST, str(error))
+        return error_response(error) if isinstance(error, ApiError) else None
+
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        if AGENT_HEADER in request.headers:
+            raise ApiError(
+                HTTPStatus.LOOP_DETECTED, "this is an agent; set --consul-endpoints to members"
+            )
+        if request.method not in READ_METHODS and (denial := self._origins.denial(request)):
+            raise ApiError(HTTPStatus.FORBIDDEN, denial[0])
+        raw, mark, query = request.raw_path.partition("?")
+        if "//" in raw:
+            location = re.sub("/{2,}", "/", raw) + mark + query
+            return web.Response(
+                status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
+            )
+        req, path = ConsulRequest(request, ""), unquote(raw)
+        req.token = req.token or self._sync.tokens.default
+        if not req.token.isprintable():
+            raise ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
+        if not path.startswith("/v1/agent/") or path in _FORWARDED_AGENT_PATHS:
+            return await self._forward(req, path)
+        path = path.removeprefix("/v1/agent/")
+        for route, (method, handler) in self._routes.items():
+            if path == route or (route.endswith("/") and path.startswith(route)):
+                if request.method != method:
+                    text = f"method {request.method} not allowed"
+                    raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, {"Allow": method})
+                req.name = path.removeprefix(route)
+                return await respond(req, await handler(req), has_leader=True)
+        raise ApiError(HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint")
+
+    async def _forward(self, req: ConsulRequest, path: str) -> web.StreamResponse:
+        request, node = req.request, self._sync.node.name
+        is_snapshot = path == "/v1/snapshot"
+        body = await req.body(
+            limits.SNAPSHOT_ARCHIVE_BYTES_MAX if is_snapshot else limits.BODY_BYTES_MAX
+        )
+        if path == "/v1/session/create":
+            fields = await req.object() if body.strip() not in (b"", b"null") else {}
+            fields = {name.lower(): value for name, value in fields.items()}
+            body = json.dumps({**fields, "node": fields.get("node") or node}).encode()
+            await self._require_node()
+        headers = {name: text for name in REQUEST_HEADERS if (text := request.headers.get(name))}
+        if req.token:
+            headers["X-Consul-Token"] = req.token
+        forwarded = MemberRequest(
+            request.method,
+            re.sub(r"(?<=[?&]near=)_agent(?=&|$)", quote(node, safe=""), request.raw_path),
+            headers,
+            body,
+            is_idempotent=request.method in READ_METHODS or path.startswith(_IDEMPOTENT),
+            wait_s=req.requested_wait_s() if req.index else 0.0,
+            timeout_s=limits.WAIT_MAX_S if is_snapshot else limits.RESPONSE_TIMEOUT_S,
+        )
+        reservation = BufferReservation()
+        try:
+            reservation.resize(len(body))  # it is kept for a retry
+            async with self._members.send(forwarded) as connection:
+                return await relay_response(request, connection)
+        finally:
+            reservation.release()
+
+    async def _require_node(self) -> None:
+        """Waits for the node's registration, without which a session would outlive the agent."""
+        if not self._sync.has_joined:
+            await self._sync.flush()
+        if not self._sync.has_joined:
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "Missing node registration")
+
+    # ---- authorization ---------------------------------------------------------------------
+
+    async def _allowed(
+        self, req: ConsulRequest, access: str, resources: Iterable[Resource]
+    ) -> set[Resource]:
+        """Returns the resources to which the client has this access.
+
+        While no member responds, their last decisions apply, as with Consul's default
+        `down_policy`. Otherwise an outage would make every TTL check fail.
+        """
+        keys = {
+            each: sha256(ascii((req.token, access, each)).encode()).digest() for each in resources
+        }
+        known = {each: self._decisions.get(key) for each, key in keys.items()}
+        is_known = None not in known.values()
+        try:
+            async with asyncio.timeout(limits.SYNC_WAIT_S if is_known else None):
+                decisions = await self._authorize(req.token, access, list(keys))
+        except (NoMemberError, TimeoutError):
+            if not is_known:
+                raise
+            return {each for each in keys if known[each]}
+        except ApiError:
+            for key in keys.values():
+                self._decisions.drop(key)
+            raise
+        for each, key in keys.items():
+            self._decisions.put(key, each in decisions)
+        return decisions
+
+    async def _authorize(
+        self, token: str, access: str, resources: Sequence[Resource]
+    ) -> set[Resource]:
+        allowed = set()
+        for start in range(0, len(resources) or 1, _AUTHORIZE_BATCH):
+            batch = resources[start : start + _AUTHORIZE_BATCH]
+            body = [{"Resource": kind, "Segment": name, "Access": access} for kind, name in batch]
+            rows, _ = await self._members.call("POST", "internal/acl/authorize", token, body)
+            allowed |= {each for each, row in zip(batch, rows, strict=True) if row["Allow"] is True}
+        return allowed
+
+    async def _require(
+        self, req: ConsulRequest, access: str, needed: Callable[[], Collection[Resource]]
+    ) -> None:
+        """Raises unless the client has access to all that is `needed`, which can change while the
+        members decide. The caller must not wait before it acts."""
+        allowed: set[Resource] = set()
+        while missing := set(needed()) - allowed:
+            allowed |= await self._allowed(req, access, missing)
+            for kind, name in missing - allowed:
+                raise ApiError(
+                    HTTPStatus.FORBIDDEN,
+                    f"Permission denied: token lacks permission '{kind}:{access}' on \"{name}\"",
+                )
+
+    def _owner(self, service_id: str) -> Resource:
+        """Returns the resource of a service, or of the node for ""."""
+        if not service_id:
+            return "node", self._sync.node.name
+        if service_id not in self._state.services:
+            raise member_api.unknown_service(service_id)
+        return "service", self._state.services[service_id].row["Service"]
+
+    def _previous_owners(self, checks: Iterable[LocalCheck]) -> list[Resource]:
+        return [
+            self._owner(old.service_id)
+            for each in checks
+            if (old := self._state.checks.get(each.id))
+        ]
+
+    def _check(self, id_: str) -> LocalCheck:
+        if id_ not in self._state.checks:
+            raise member_api._unknown_check(id_)
+        return self._state.checks[id_]
+
+    # ---- writes ----------------------------------------------------------------------------
+
+    def _stored_token(self, req: ConsulRequest) -> str:
+        """The default token is not stored, so that it can be replaced."""
+        return "" if req.token == self._sync.tokens.default else req.token
+
+    def _new_check(self, fields: Row) -> LocalCheck:
+        check = LocalCheck(fields)
+        if check.definition.kind == "script" and not self._state.allows_scripts:
+            raise ApiError(
+                HTTPStatus.INTERNAL_SERVER_ERROR,
+                "Scripts are disabled on this agent from remote calls; define the check in a file, "
+                "or start the agent with --enable-script-checks",
+            )
+        return check
+
+    async def _commit(self) -> ConsulResult:
+        if problem := await self._state.try_save():
+            raise ApiError(
+                HTTPStatus.INTERNAL_SERVER_ERROR, f"{problem}; a restart would undo this change"
+            )
+        await self._sync.flush()
+        return EMPTY
+
+    async def _register(self, req: ConsulRequest) -> ConsulResult:
+        body = read(AGENT_SERVICE, await req.object())
+        if not body.get("Name"):
+            raise ValueError("Missing service name")
+        if is_wildcard(body.get("Address", "")):
+            raise ValueError("Invalid service address")
+        member_api.check_meta(body.get("Meta", {}), "Service")
+        member_api._check_weights(body)
+        sidecar = body.get("Connect", {}).pop("SidecarService", None)
+        id_, state = body.get("ID") or body["Name"], self._state
+        body.update(ID=id_, Service=body["Name"], Token=self._stored_token(req))
+        embedded = [
+            each for each in (body.pop("Check", {}), *body.pop("Checks", ())) if any(each.values())
+        ]
+        service, checks = (
+            LocalService(body),
+            [*map(self._new_check, embedded_checks(body, embedded))],
+        )
+
+        def needed() -> list[Resource]:
+            previous = [self._owner(id_)] if id_ in state.services else []
+            return [("service", body["Name"]), *previous, *self._previous_owners(checks)]
+
+        await self._require(req, "write", needed)
+        replaced = state.checks_of(id_) if req.flag("replace-existing-checks") else ()
+        state.update([service], checks, without_checks=[each.id for each in replaced])
+        warning = (
+            {} if sidecar is None else {"Warning": f'299 - "{member_api._SIDECAR_UNSUPPORTED}"'}
+        )
+        return replace(await self._commit(), headers=warning)
+
+    async def _deregister(self, req: ConsulRequest) -> ConsulResult:
+        await self._require(req, "write", lambda: [self._owner(req.require_name("service ID"))])
+        self._state.update(without_services=[req.name])
+        return await self._commit()
+
+    async def _set_maintenance(self, subject: str, req: ConsulRequest) -> ConsulResult:
+        reason = member_api._maintenance(req, subject)
+        id_ = maintenance_id(req.require_name("service ID") if subject == "service" else "")
+        await self._require(req, "write", lambda: [self._owner(req.name)])
+        if reason is None:
+            self._state.update(without_checks=[id_])
+        elif id_ not in self._state.checks:  # Consul keeps the first reason
+            fields = {"CheckID": id_, "ServiceID": req.name, "Maintenance": reason}
+            self._state.update(checks=[LocalCheck(fields)])
+        return await self._commit()
+
+    async def _add_check(self, req: ConsulRequest) -> ConsulResult:
+        body = {"ServiceID": "", **read(AGENT_CHECK, await req.object())}
+        if not body.get("Name"):
+            raise ValueError("Missing check name")
+        body.update(CheckID=body.get("ID") or body["Name"], Token=self._stored_token(req))
+        check = self._new_check(body)
+        await self._require(
+            req, "write", lambda: [self._owner(check.service_id), *self._previous_owners([check])]
+        )
+        self._state.update(checks=[check])
+        return await self._commit()
+
+    async def _remove_check(self, req: ConsulRequest) -> ConsulResult:
+        await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
+        self._state.update(without_checks=[req.name])
+        return await self._commit()
+
+    async def _update_check(self, status: str, req: ConsulRequest) -> ConsulResult:
+        output = req.text("note")
+        if not status:
+            body = read(CHECK_UPDATE, await req.object())
+            status, output = body.get("Status", ""), body.get("Output", "")
+        if status not in STATUSES:
+            raise ValueError(f"Invalid check status: '{status}'")
+        await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
+        check = self._check(req.name)
+        if check.definition.kind != "ttl":
+            raise ApiError(
+                HTTPStatus.INTERNAL_SERVER_ERROR,
+                f'CheckID "{check.id}" does not have associated TTL',
+            )
+        before = check.status
+        self._state.update_ttl(check, status, output)
+        return EMPTY if status == before else await self._commit()
+
+    async def _reload(self, req: ConsulRequest) -> ConsulResult:
+        await self._require(req, "write", lambda: [("agent", self._sync.node.name)])
+        try:
+            self._reload_files()
+        except (ValueError, OSError) as error:
+            raise ApiError(
+                HTTPStatus.INTERNAL_SERVER_ERROR, f"Failed to reload configs: {error}"
+            ) from None
+        return await self._commit()
+
+    # ---- reads -----------------------------------------------------------------------------
+
+    def _service_row(self, id_: str) -> Row:
+        return {**self._state.services[id_].row, "Datacenter": self._sync.datacenter}
+
+    def _check_row(self, check: LocalCheck) -> Row:
+        row = check_row(
+            CheckState(check.definition, check.status, check.output), self._sync.node.name, (0, 0)
+        )
+        if service := self._state.services.get(check.service_id):
+            row.update(
+                ServiceID=check.service_id,
+                ServiceName=service.row["Service"],
+                ServiceTags=service.row["Tags"],
+            )
+        return row
+
+    async def _list(
+        self, req: ConsulRequest, schema: Any, rows: Sequence[tuple[str, Resource, Row]]
+    ) -> ConsulResult:
+        matches = read_filter(req.text("filter"), schema) or bool
+        allowed = await self._allowed(req, "read", [owner for _, owner, _ in rows])
+        return ConsulResult(
+            {id_: row for id_, owner, row in rows if owner in allowed and matches(row)}
+        )
+
+    async def _services(self, req: ConsulRequest) -> ConsulResult:
+        rows = [
+            (id_, self._owner(id_), self._service_row(id_)) for id_ in sorted(self._state.services)
+        ]
+        return await self._list(req, AGENT_SERVICES, rows)
+
+    async def _checks(self, req: ConsulRequest) -> ConsulResult:
+        checks = sorted(self._state.checks.items())
+        rows = [(id_, self._owner(each.service_id), self._check_row(each)) for id_, each in checks]
+        return await self._list(req, CHECKS, rows)
+
+    async def _service(self, req: ConsulRequest) -> ConsulResult:
+        """Returns a service. With `?hash`, blocks until its definition changes."""
+        id_, state = req.require_name("service ID"), self._state
+        with suppress(TimeoutError):
+            async with asyncio.timeout(req.wait_s):
+                while id_ in state.services and member_api._hash(
+                    state.services[id_].row
+                ) == req.text("hash"):
+                    await state.changed.wait()
+        await self._require(req, "read", lambda: [self._owner(id_)])
+        digest = member_api._hash(state.services[id_].row)
+        return ConsulResult(
+            {**self._service_row(id_), "ContentHash": digest},
+            headers={"X-Consul-Contenthash": digest},
+        )
+
+    def _health(self, id_: str) -> Row:
+        own, of_node = ([*map(self._check_row, self._state.checks_of(each))] for each in (id_, ""))
+        return {
+            "AggregatedStatus": worst_of(own + of_node),
+            "Service": self._service_row(id_),
+            "Checks": own + of_node,
+        }
+
+    async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
+        if req.require_name("serviceID") not in self._state.services:
+            row: Row = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+            return member_api._health_response(req, f"ServiceId {req.name} not found", row)
+        await self._require(req, "read", lambda: [self._owner(req.name)])
+        row = self._health(req.name)
+        return member_api._health_response(req, row["AggregatedStatus"], row)
+
+    async def _health_by_name(self, req: ConsulRequest) -> ConsulResult:
+        service = "service", req.require_name("service Name")
+        await self._require(req, "read", lambda: [service])
+        rows = [self._health(id_) for id_ in self._state.services if self._owner(id_) == service]
+        status = worst(row["AggregatedStatus"] for row in rows)
+        return member_api._health_response(
+            req, status if rows else f"ServiceName {req.name} Not Found", rows
+        )
+
+    async def _self(self, req: ConsulRequest) -> ConsulResult:
+        await self._require(req, "read", lambda: [("agent", self._sync.node.name)])
+        await self._require_node()
+        node, datacenter = self._sync.node, self._sync.datacenter
+        tags = {
+            "role": "node",
+            "dc": datacenter,
+            "id": node.id,
+            "build": f"{CONSUL_VERSION}:kvstore",
+        }
+        return ConsulResult(
+            {
+                "Config": {
+                    "Datacenter": datacenter,
+                    "PrimaryDatacenter": datacenter,
+                    "NodeName": node.name,
+                    "NodeID": node.id,
+                    "Revision": f"kvstore {__version__}",
+                    "Server": False,
+                    "Version": CONSUL_VERSION,
+                },
+                "DebugConfig": _DEBUG_CONFIG,
+                "Coord": None,
+                "Member": {
+                    "Name": node.name,
+                    "Addr": node.address,
+                    "Port": 0,
+                    "Tags": tags,
+                    "Status": 1,
+                },
+                "Stats": {"consul": {"server": "false"}},
+                "Meta": node.meta or {},
+            }
+        )

@@ -1,0 +1,127 @@
+"""Forwards DNS messages to the members unchanged, over the transport on which they arrived."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import Coroutine, Sequence
+from contextlib import AsyncExitStack, closing, suppress
+from typing import Any, Final
+
+from kvstore.extensions.consul import limits
+from kvstore.server.binding import DnsSockets
+
+Address = tuple[str, int]
+_HEADER_BYTES: Final = 12
+_MESSAGE_BYTES_MAX: Final = 65_535
+_IS_RESPONSE: Final = 0x80
+_SERVFAIL: Final = 2
+
+
+class DnsForwarder:
+    """The agent's DNS listener."""
+
+    def __init__(self, members: Sequence[Address]) -> None:
+        self._members = random.sample(members, len(members))
+        """The member that responded last is first."""
+        self._queries: set[asyncio.Task[None]] = set()
+        self._connections: set[asyncio.Task[None]] = set()
+
+    async def serve(self, sockets: DnsSockets) -> None:
+        """Runs until canceled, and then closes the sockets."""
+        async with AsyncExitStack() as stack:
+            for each in sockets.tcp:
+                stack.callback((await asyncio.start_server(self._accept, sock=each)).close)
+            try:
+                await asyncio.gather(*map(self._serve_udp, map(stack.enter_context, sockets.udp)))
+            finally:
+                for task in (*self._queries, *self._connections):
+                    task.cancel()
+
+    async def _serve_udp(self, listener: socket.socket) -> None:
+        async def respond(query: bytes, client: Any) -> None:
+            with suppress(OSError):
+                listener.sendto(await self._resolve(query, over_tcp=False), client)
+
+        listener.setblocking(False)
+        while True:
+            with suppress(OSError):
+                received = await asyncio.get_running_loop().sock_recvfrom(
+                    listener, _MESSAGE_BYTES_MAX
+                )
+                _start(respond(*received), self._queries)
+            await asyncio.sleep(0)  # receiving does not yield while queries are queued
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if not _start(self._serve_tcp(reader, writer), self._connections):
+            writer.close()
+
+    async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError, EOFError):
+            while True:
+                async with asyncio.timeout(limits.DNS_IDLE_S):
+                    await writer.drain()
+                    query = await _read_message(reader)
+                writer.write(_framed(await self._resolve(query, over_tcp=True)))
+
+    async def _resolve(self, query: bytes, *, over_tcp: bool) -> bytes:
+        """Returns the first response that is not SERVFAIL, if any. Raises OSError."""
+        if len(query) < _HEADER_BYTES or query[2] & _IS_RESPONSE:
+            raise ConnectionError("not a DNS query")
+        untried = self._members[::-1]
+        pending: dict[asyncio.Task[bytes], Address] = {}
+        try:
+            while untried or pending:
+                if untried:
+                    member = untried.pop()
+                    pending[asyncio.create_task(_exchange(member, query, over_tcp))] = member
+                done, _ = await asyncio.wait(
+                    pending, timeout=limits.DNS_NEXT_MEMBER_S, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task in done:
+                    member, response = pending.pop(task), task.result()
+                    if len(response) >= _HEADER_BYTES and response[3] & 0xF != _SERVFAIL:
+                        self._members.sort(key=member.__ne__)
+                        return response
+        finally:
+            for task in pending:
+                task.cancel()
+        return query[:2] + bytes((query[2] | _IS_RESPONSE, _SERVFAIL)) + query[4:]
+
+
+def _start(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> bool:
+    """Starts a task, unless there are too many."""
+    if len(tasks) >= limits.DNS_CLIENTS_MAX:
+        work.close()
+        return False
+    tasks.add(task := asyncio.create_task(work))
+    task.add_done_callback(tasks.discard)
+    return True
+
+
+async def _exchange(member: Address, query: bytes, over_tcp: bool) -> bytes:
+    """Returns one member's response, or b"". Each query has its own random port."""
+    loop = asyncio.get_running_loop()
+    with suppress(OSError, EOFError):
+        async with asyncio.timeout(limits.DNS_TIMEOUT_S):
+            if over_tcp:
+                reader, writer = await asyncio.open_connection(*member)
+                with closing(writer):
+                    writer.write(_framed(query))
+                    return await _read_message(reader)
+            family = socket.AF_INET6 if ":" in member[0] else socket.AF_INET
+            with socket.socket(family, socket.SOCK_DGRAM) as upstream:
+                upstream.setblocking(False)
+                await loop.sock_connect(upstream, member)
+                upstream.send(query)
+                return await loop.sock_recv(upstream, _MESSAGE_BYTES_MAX)
+    return b""
+
+
+def _framed(message: bytes) -> bytes:
+    return len(message).to_bytes(2) + message
+
+
+async def _read_message(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(2)))

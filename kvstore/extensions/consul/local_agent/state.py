@@ -1,0 +1,322 @@
+"""The host's services and checks, which are the source of truth for its node in the catalog.
+
+As in Consul, maintenance mode is a critical check. What does not come from a definition file is
+saved in the state file, together with the results of TTL checks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from kvstore.agent.health import LOCAL_HOST
+from kvstore.base.atomic_files import write_atomic
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest
+from kvstore.extensions.consul.check_states import EXPIRED, SERVICE_MAINTENANCE, consul_output
+from kvstore.extensions.consul.config_files.services import HostDefinitions, check_request
+from kvstore.extensions.consul.model.services import instance_of, service_of
+from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.model.checks.limits import CHECKS_MAX
+from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.thresholds import (
+    CheckStatus,
+    ProbeResult,
+    ThresholdState,
+    truncate_output,
+)
+from kvstore.model.instances import check as check_instance
+from kvstore.model.instances import encode
+from kvstore.store.storage.disk import OsDisk
+
+_LOG = logging.getLogger(__name__)
+_FORMAT: Final = 1
+_THRESHOLDS: Final = {
+    "passing": CheckStatus.UP,
+    "warning": CheckStatus.DEGRADED,
+    "critical": CheckStatus.DOWN,
+}
+_STATUSES: Final = {value: name for name, value in _THRESHOLDS.items()}
+
+
+@dataclass(slots=True)
+class LocalService:
+    """A service. Two are equal if they are defined alike."""
+
+    fields: Mapping[str, Any] = field(repr=False)
+    """The definition as in `HostDefinitions`, with its `Token`."""
+    from_file: bool = False
+    row: dict[str, Any] = field(init=False, compare=False)
+    """The service as the catalog should have it, which includes overridden tags."""
+    is_pending: bool = field(default=True, compare=False)
+    """Whether this definition has yet to replace the catalog's."""
+
+    def __post_init__(self) -> None:
+        instance = instance_of(self.fields, "localhost")
+        check_instance(instance)
+        encode(instance)  # checks the size
+        self.row = service_of(instance)
+
+
+class LocalCheck:
+    """A check and its latest result."""
+
+    def __init__(self, fields: Mapping[str, Any], from_file: bool = False) -> None:
+        """`fields` is as in `HostDefinitions`. Raises `ApiError` or ValueError."""
+        self.fields, self.from_file = fields, from_file
+        self.id: str = fields["CheckID"]
+        self.service_id: str = fields["ServiceID"]
+        self.is_maintenance = "Maintenance" in fields
+        if self.is_maintenance:
+            name = f"{'Service' if self.service_id else 'Node'} Maintenance Mode"
+            request = CheckRequest(
+                CheckDefinition(self.id, name, "maintenance", fields["Maintenance"])
+            )
+        elif self.id in (ALIVE, MAINTENANCE) or self.id.startswith(SERVICE_MAINTENANCE):
+            raise ValueError(f"check ID {self.id!r:.80} is reserved; choose another")
+        else:
+            request = check_request(fields)
+        self.definition, self.probe, self.status, self.output = request
+        self.since = time.monotonic()
+        """When the status last changed."""
+        self.expiry: asyncio.TimerHandle | None = None
+
+
+def maintenance_id(service_id: str) -> str:
+    """Returns the ID of the maintenance check of a service, or of the node for ""."""
+    return SERVICE_MAINTENANCE + service_id if service_id else MAINTENANCE
+
+
+def parse_state(
+    content: bytes,
+) -> tuple[list[LocalService], list[LocalCheck], dict[str, tuple[str, str, float]]]:
+    """Parses a state file. A TTL result is a status, an output and the Unix time of its expiry.
+    Raises ValueError."""
+    try:
+        saved = json.loads(content)
+        if saved["format"] != _FORMAT:
+            raise ValueError("it was written by a later version")
+        results = {
+            id_: (_STATUSES[_THRESHOLDS[status]], str(output), float(expires))
+            for id_, (status, output, expires) in saved["results"].items()
+        }
+        return [*map(LocalService, saved["services"])], [*map(LocalCheck, saved["checks"])], results
+    except (LookupError, TypeError, AttributeError, ArithmeticError, RecursionError, ApiError):
+        raise ValueError("it is corrupt") from None
+
+
+class LocalState:
+    """Holds the services and runs the checks."""
+
+    def __init__(self, path: Path, scheduler: Scheduler, *, allows_scripts: bool) -> None:
+        """`allows_scripts` applies to checks that do not come from files."""
+        self.services: dict[str, LocalService] = {}
+        self.checks: dict[str, LocalCheck] = {}
+        self.changed = asyncio.Event()
+        """Set and replaced when something changes that the catalog must have."""
+        self.allows_scripts = allows_scripts
+        self._path = path
+        self._scheduler = scheduler
+        self._saving = asyncio.Lock()
+        self._is_saved = True
+
+    def notify(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+    def checks_of(self, service_id: str) -> list[LocalCheck]:
+        return [each for each in self.checks.values() if each.service_id == service_id]
+
+    # ---- definitions -----------------------------------------------------------------------
+
+    def update(
+        self,
+        services: Iterable[LocalService] = (),
+        checks: Iterable[LocalCheck] = (),
+        *,
+        without_services: Collection[str] = (),
+        without_checks: Collection[str] = (),
+    ) -> None:
+        """Removes and then adds definitions. Checks go with their service, and a redefined check
+        keeps its result. Changes nothing if it raises ValueError."""
+        new_services = {
+            id_: each for id_, each in self.services.items() if id_ not in without_services
+        }
+        for service in services:
+            old = self.services.get(service.row["ID"])
+            # Only a reload leaves overridden tags alone.
+            new_services[service.row["ID"]] = (
+                old if old and old == service and old.from_file else service
+            )
+        kept = [each for each in self.checks.values() if each.id not in without_checks]
+        new_checks = {
+            each.id: each
+            for each in (*kept, *checks)
+            if not each.service_id or each.service_id in new_services
+        }
+        _check_limits(new_services, new_checks.values())
+        self.services = new_services
+        for id_ in self.checks.keys() - new_checks.keys():
+            self._stop(self.checks.pop(id_))
+        for check in new_checks.values():
+            if check is not self.checks.get(check.id):
+                self._start(check)
+        self._is_saved = False
+        self.notify()
+
+    def apply_files(self, files: HostDefinitions) -> None:
+        """Replaces the definitions that come from files. Raises ValueError."""
+        self.update(
+            [LocalService(each.fields, True) for each in files.services.values()],
+            [LocalCheck(each.fields, True) for each in files.checks.values()],
+            without_services={id_ for id_, each in self.services.items() if each.from_file},
+            without_checks={id_ for id_, each in self.checks.items() if each.from_file},
+        )
+
+    # ---- checks ----------------------------------------------------------------------------
+
+    def _start(self, check: LocalCheck) -> None:
+        if old := self.checks.get(check.id):
+            if check.from_file and old.from_file and check.fields == old.fields:
+                return
+            self._stop(old)
+            check.status, check.output, check.since = old.status, old.output, old.since
+        self.checks[check.id] = check
+        if check.definition.kind == "script" and not (check.from_file or self.allows_scripts):
+            self._set_result(check, "critical", "not run without --enable-script-checks")
+        elif check.probe:
+            tally, on_result = (
+                ThresholdState(_THRESHOLDS[check.status]),
+                partial(self._on_probe, check),
+            )
+            self._scheduler.add(check.id, check.probe, LOCAL_HOST, on_result, tally=tally)
+        elif not check.is_maintenance:
+            self._expire_after(check, check.fields["TTL"])
+
+    def _stop(self, check: LocalCheck) -> None:
+        self._scheduler.remove(check.id)
+        if check.expiry:
+            check.expiry.cancel()
+
+    def _on_probe(self, check: LocalCheck, tally: ThresholdState, result: ProbeResult) -> None:
+        probe = None if check.definition.kind == "script" else check.probe
+        output = consul_output(
+            check.definition, probe, f"{result.summary}\n{result.output}".strip()
+        )
+        self._set_result(check, _STATUSES[tally.status], output)
+
+    def update_ttl(self, check: LocalCheck, status: str, output: str) -> None:
+        """Sets the result of a TTL check, and restarts its TTL."""
+        self._set_result(check, status, consul_output(check.definition, None, output))
+        self._expire_after(check, check.fields["TTL"])
+        self._is_saved = False
+
+    def _expire_after(self, check: LocalCheck, seconds: float) -> None:
+        self._stop(check)
+        output = check.output or EXPIRED
+        if not output.startswith(EXPIRED):
+            output = f"{EXPIRED} (last output before timeout follows): {output}"
+        check.expiry = asyncio.get_running_loop().call_later(
+            seconds, self._set_result, check, "critical", output
+        )
+
+    def _set_result(self, check: LocalCheck, status: str, output: str) -> None:
+        if status != check.status:
+            check.since = time.monotonic()
+            level = logging.INFO if status == "passing" else logging.WARNING
+            _LOG.log(level, "check %r is %s", check.id, status)
+        if status != check.status or (output and not check.output):
+            self.notify()
+        check.status, check.output = status, truncate_output(output.encode(errors="replace"))
+
+    async def maintain(self) -> None:
+        """Applies DeregisterCriticalServiceAfter and saves TTL results, until canceled."""
+        while True:
+            await asyncio.sleep(limits.SWEEP_S)
+            for check in list(self.checks.values()):
+                is_overdue = 0 < check.definition.after_s < time.monotonic() - check.since
+                if is_overdue and check.status == "critical" and check.service_id in self.services:
+                    _LOG.warning(
+                        "deregistering %r: check %r was critical for too long",
+                        check.service_id,
+                        check.id,
+                    )
+                    self.update(without_services=(check.service_id,))
+            await self.try_save()
+
+    # ---- the state file --------------------------------------------------------------------
+
+    def restore(self) -> None:
+        """Adds the saved state to that from the files, which takes precedence. Raises OSError or
+        ValueError."""
+        if self._path.exists():
+            services, checks, results = parse_state(self._path.read_bytes())
+            self.update(
+                [each for each in services if each.row["ID"] not in self.services],
+                [each for each in checks if each.id not in self.checks],
+            )
+            for id_, (status, output, expires) in results.items():
+                if (check := self.checks.get(id_)) and check.expiry:
+                    left_s = min(expires - time.time(), check.fields["TTL"])
+                    check.status, check.output = status if left_s > 0 else "critical", output
+                    self._expire_after(check, left_s)
+        for service in self.services.values():
+            service.is_pending = False  # the catalog's overridden tags outlast a restart
+
+    async def try_save(self) -> str:
+        """Makes the state durable. Logs and returns the reason if that fails."""
+        return await asyncio.shield(self._save())
+
+    async def _save(self) -> str:
+        async with self._saving:
+            try:
+                if not self._is_saved:
+                    self._is_saved = True
+                    await asyncio.to_thread(self._write, self._document())
+            except OSError as error:
+                self._is_saved = False
+                _LOG.error("%s", problem := f"cannot write {self._path}: {error.strerror}")
+                return problem
+        return ""
+
+    def _document(self) -> dict[str, Any]:
+        to_unix_s = time.time() - asyncio.get_running_loop().time()
+        return {
+            "format": _FORMAT,
+            "services": [each.fields for each in self.services.values() if not each.from_file],
+            "checks": [each.fields for each in self.checks.values() if not each.from_file],
+            "results": {
+                each.id: (each.status, each.output, each.expiry.when() + to_unix_s)
+                for each in self.checks.values()
+                if each.expiry
+            },
+        }
+
+    def _write(self, document: Mapping[str, Any]) -> None:
+        write_atomic(self._path, json.dumps(document).encode(), 0o600)
+        OsDisk().sync_dir(self._path.parent)
+
+
+def _check_limits(services: Collection[str], checks: Iterable[LocalCheck]) -> None:
+    counts = Counter(each.service_id for each in checks if not each.is_maintenance)
+    for what, count, limit in (
+        ("services", len(services), limits.LOCAL_SERVICES_MAX),
+        ("checks", counts.total(), limits.LOCAL_CHECKS_MAX),
+        # One of the catalog's checks is reserved for maintenance mode.
+        *(
+            (f"checks of service {id_!r:.80}", n, CHECKS_MAX - 1)
+            for id_, n in counts.items()
+            if id_
+        ),
+    ):
+        if count > limit:
+            raise ValueError(f"too many {what}: {count} (limit {limit})")
