@@ -87,6 +87,7 @@ nav:
           - how-to/audit-log.md
       - Service discovery:
           - how-to/agent.md
+          - how-to/consul-agent.md
           - how-to/python-service-discovery.md
           - how-to/python-web-applications.md
           - how-to/python-testing.md

@@ -22,6 +22,8 @@ from kvstore.cli.options import DURATION
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
 from kvstore.extensions.consul.config_files.services import services_of
+from kvstore.extensions.consul.local_agent import SETTINGS
+from kvstore.extensions.consul.local_agent.state import parse_state
 from kvstore.frontends.grpc.address import ListenError, _split
 from kvstore.server.config import build_config
 from kvstore.server.flags import FLAGS_BY_NAME
@@ -197,7 +199,7 @@ def _feed_cli_duration(data: bytes) -> None:
 
 
 def _feed_consul_config(data: bytes) -> None:
-    found = Definitions()
+    found = Definitions(setting_types=SETTINGS)
     parse_definitions(data, "a.hcl", found)
     services_of(found, "10.0.0.1")
 
@@ -293,11 +295,24 @@ TARGETS = (
         _VALUE_WORDS,
     ),
     Target(
+        "Consul agent state",
+        stateless(parse_state),
+        (ValueError,),
+        lambda: [
+            (
+                b'{"format": 1, "services": [{"ID": "a", "Service": "a", "Port": 1, "Token": ""}], '
+                b'"checks": [{"CheckID": "c", "ServiceID": "a", "TTL": 5.0}], '
+                b'"results": {"c": ["passing", "", 1.5]}}'
+            )
+        ],
+    ),
+    Target(
         "Consul service definitions",
         stateless(_feed_consul_config),
         (ConfigError,),
         lambda: [
             b'service { name = "a" port = 1 tags = ["\\n"] check { ttl = "5s" } }',
+            b'service { name = "a" } acl { tokens { agent = "t" } } node_meta { k = "v" }',
             b'services = [{ name = "a" meta { k = <<E\nv\nE\n} }]',
             b'service { name = "a" } check { id = "c" args = ["x"] interval = "1s" }',
             b'{"service": {"name": "a", "checks": [{"http": "http://a/", "interval": "1s"}]}}',

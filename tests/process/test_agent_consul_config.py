@@ -44,8 +44,9 @@ WORKER = '{"services": [{"name": "worker", "check": {"ttl": "2s"}}, {"name": "pl
 EXTRA = 'check { id = "extra" name = "Extra" service_id = "plain" args = ["true"] interval = "1s" }'
 
 
-def call(port, path, method="GET"):
-    request = urllib.request.Request(f"http://127.0.0.1:{port}/v1/{path}", method=method)
+def call(port, path, method="GET", body=None):
+    data = body and json.dumps(body).encode()
+    request = urllib.request.Request(f"http://127.0.0.1:{port}/v1/{path}", data, method=method)
     with urllib.request.urlopen(request, timeout=10) as response:
         return json.loads(response.read() or "null")
 
@@ -137,6 +138,47 @@ def test_node_maintenance_outlasts_agents_and_checks_fail_with_their_agent(tmp_p
             until(lambda: agent.log().count("registered default/") >= 2, "both are registered", 30)
             call(port, "agent/maintenance?enable=false", "PUT")
             until(lambda: plain_is("UP"), "the maintenance ends")
+
+
+def test_a_reload_keeps_results_and_tags_and_a_restart_keeps_maintenance(site, tmp_path):
+    port, start_agent = site
+    directory = tmp_path / "consul.d"
+    worker = WORKER.replace('"2s"', '"1h"')
+    (directory / "worker.json").write_text(worker)
+    expected = {**EXPECTED, "service:worker": "passing"}
+    with start_agent() as agent:
+        until(lambda: statuses(port) == EXPECTED, "the checks have run", 30)
+        call(port, "agent/check/pass/service:worker", "PUT")
+        for id_, name in (("web 1", "Web_App"), ("plain", "plain")):
+            service = {"ID": id_, "Service": name, "Tags": ["primary"]}
+            call(
+                port,
+                "catalog/register",
+                "PUT",
+                {"Node": "127.0.0.1", "SkipNodeUpdate": True, "Service": service},
+            )
+        assert call(port, "agent/services")["plain"]["Tags"] == []
+        session = call(port, "session/create", "PUT", {"Checks": list(expected)})["ID"]
+        (directory / "worker.json").write_text(worker.replace('"check"', '"port": 7, "check"'))
+        (directory / "web.hcl").write_text(WEB.replace("PORT", str(port)).replace("8080", "7"))
+        (directory / "new.hcl").write_text("service {")
+        agent.send(signal.SIGHUP)
+        until(lambda: "new.hcl: invalid HCL" in agent.log(), "the error is reported")
+        assert call(port, "agent/services")["worker"]["Port"] == 0
+        (directory / "new.hcl").write_text('service { name = "new" port = 7 }')
+        agent.send(signal.SIGHUP)
+        until(lambda: len(call(port, "agent/services?filter=Port==7")) == 3, "the files apply")
+        (directory / "new.hcl").unlink()
+        agent.send(signal.SIGHUP)
+        until(lambda: "new" not in call(port, "agent/services"), "the service is removed")
+        assert statuses(port) == expected
+        assert call(port, f"session/info/{session}")
+        assert call(port, "agent/services")["web 1"]["Tags"] == ["primary"]
+        call(port, "agent/service/maintenance/plain?enable=true", "PUT")
+        assert agent.stop() == 0
+    with start_agent():
+        expected = {**EXPECTED, "_service_maintenance:plain": "critical"}
+        until(lambda: statuses(port) == expected, "maintenance mode remains", 30)
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """Handlers for `/v1/agent/`: services, checks and maintenance mode of the client's local agent.
 
-kvstore runs no Consul agents. Each client is assigned an implicit node whose name and address are
-the client's IP address.
+These serve clients without a `local_agent`. Each is assigned an implicit node whose name and
+address are the client's IP address.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _DEFAULT_REASON: Final = (
     "Maintenance mode is enabled for this {}, but no reason was provided. This is a default "
     "message."
 )
-_SIDECAR_UNSUPPORTED: Final = (
+SIDECAR_UNSUPPORTED: Final = (
     "Connect.SidecarService is ignored: Consul Connect sidecars are not supported; use `kvstore "
     "agent run --mesh` to run a sidecar"
 )
@@ -71,7 +71,7 @@ def unknown_service(service_id: str) -> ApiError:
     )
 
 
-def _unknown_check(check_id: str) -> ApiError:
+def unknown_check(check_id: str) -> ApiError:
     return ApiError(
         HTTPStatus.NOT_FOUND,
         f'Unknown check ID "{check_id}". Ensure that the check ID is passed, not the check name.',
@@ -129,7 +129,7 @@ class AgentWrites:
         if is_wildcard(body.get("Address") or ""):
             raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid service address")
         check_meta(body.get("Meta", {}), "Service")
-        _check_weights(body)
+        check_weights(body)
         service_id = body.get("ID") or name
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         check_requests = parse_service_checks(body, service_id, name)
@@ -142,9 +142,9 @@ class AgentWrites:
         if sidecar is None:
             return EMPTY
         _LOG.warning(
-            "registered Consul service %s without a sidecar: %s", name, _SIDECAR_UNSUPPORTED
+            "registered Consul service %s without a sidecar: %s", name, SIDECAR_UNSUPPORTED
         )
-        return replace(EMPTY, headers={"Warning": f'299 - "{_SIDECAR_UNSUPPORTED}"'})
+        return replace(EMPTY, headers={"Warning": f'299 - "{SIDECAR_UNSUPPORTED}"'})
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         if not await self._registrar.deregister(self._node(req), req.name):
@@ -152,14 +152,14 @@ class AgentWrites:
         return EMPTY
 
     async def _set_maintenance(self, req: ConsulRequest) -> ConsulResult:
-        reason = _maintenance(req, "service")
+        reason = maintenance_reason(req, "service")
         req.require_name("service ID")
         if not await self._registrar.set_maintenance(self._node(req), req.name, reason):
             raise unknown_service(req.name)
         return EMPTY
 
     async def _set_node_maintenance(self, req: ConsulRequest) -> ConsulResult:
-        await self._registrar.set_node_maintenance(self._node(req), _maintenance(req, "node"))
+        await self._registrar.set_node_maintenance(self._node(req), maintenance_reason(req, "node"))
         return EMPTY
 
     # ---- checks ----------------------------------------------------------------------------
@@ -185,12 +185,12 @@ class AgentWrites:
 
     async def _remove_check(self, req: ConsulRequest) -> ConsulResult:
         if not await self._registrar.remove_check(self._node(req), req.name):
-            raise _unknown_check(req.name)
+            raise unknown_check(req.name)
         return EMPTY
 
     async def _update_check(self, req: ConsulRequest, status: str, output: str) -> ConsulResult:
         if not await self._registrar.update_check(self._node(req), req.name, status, output):
-            raise _unknown_check(req.name)
+            raise unknown_check(req.name)
         return EMPTY
 
     async def _set_check_status(self, status: str, req: ConsulRequest) -> ConsulResult:
@@ -204,7 +204,7 @@ class AgentWrites:
         return await self._update_check(req, status, body.get("Output", ""))
 
 
-def _check_weights(body: dict[str, Any]) -> None:
+def check_weights(body: dict[str, Any]) -> None:
     weights = body.get("Weights")
     if not weights:
         return
@@ -216,7 +216,7 @@ def _check_weights(body: dict[str, Any]) -> None:
         )
 
 
-def _maintenance(req: ConsulRequest, subject: str) -> str | None:
+def maintenance_reason(req: ConsulRequest, subject: str) -> str | None:
     """Returns the reason for enabling maintenance mode, or None to disable it."""
     text = req.text("enable")
     if not text:
@@ -299,7 +299,7 @@ class AgentReads:
             if not is_service_visible(req.permissions, entry.valid_instance):
                 raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
             row = agent_service(entry.valid_instance, self._context.datacenter)
-            row["ContentHash"] = _hash(row)
+            row["ContentHash"] = content_hash(row)
             if row["ContentHash"] != client_hash or loop.time() >= deadline or change_index.closed:
                 return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
             await change_index.wait(topic, index, deadline - loop.time())
@@ -313,9 +313,9 @@ class AgentReads:
             self._authorizer.check("service", service_name_of(entry.valid_instance))
         if entry is None or not is_service_visible(req.permissions, entry.valid_instance):
             empty_result = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-            return _health_response(req, f"ServiceId {req.name} not found", empty_result)
+            return health_response(req, f"ServiceId {req.name} not found", empty_result)
         row = self._health(entry, node)
-        return _health_response(req, row["AggregatedStatus"], row)
+        return health_response(req, row["AggregatedStatus"], row)
 
     async def _health_by_name(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)
@@ -327,8 +327,8 @@ class AgentReads:
             if service_name_of(entry.valid_instance) == req.name
         ]
         if not rows:
-            return _health_response(req, f"ServiceName {req.name} Not Found", [])
-        return _health_response(req, worst(row["AggregatedStatus"] for row in rows), rows)
+            return health_response(req, f"ServiceName {req.name} Not Found", [])
+        return health_response(req, worst(row["AggregatedStatus"] for row in rows), rows)
 
     def _health(self, entry: CatalogEntry, node: ConsulNode) -> dict[str, Any]:
         checks = [*_own_checks(node), *service_checks(entry, node.name)]
@@ -344,7 +344,7 @@ def _own_checks(node: ConsulNode) -> list[dict[str, Any]]:
     return [check for check in node_checks(node) if node.external or check["CheckID"] != ALIVE]
 
 
-def _health_response(req: ConsulRequest, text: str, value: Any) -> ConsulResult:
+def health_response(req: ConsulRequest, text: str, value: Any) -> ConsulResult:
     """Builds a health response as text or JSON. A `text` that is not a status yields a 404."""
     status = _CODES.get(text, HTTPStatus.NOT_FOUND)
     headers = {"X-Consul-Reason": text} if text in _CODES else NO_HEADERS
@@ -355,6 +355,6 @@ def _health_response(req: ConsulRequest, text: str, value: Any) -> ConsulResult:
     return ConsulResult(value, status=status, headers=headers)
 
 
-def _hash(row: dict[str, Any]) -> str:
+def content_hash(row: dict[str, Any]) -> str:
     """Returns a stable hash of a service definition."""
     return sha256(json.dumps(row, sort_keys=True).encode()).hexdigest()[:16]

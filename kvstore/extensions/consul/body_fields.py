@@ -109,6 +109,10 @@ class ObjectSchema:
         for name in snake:
             self._fields[_with_underscores(name)] = self._fields[name.lower()]
 
+    def read_known(self, raw: Mapping[str, Any]) -> dict[str, Any]:
+        """Like `read`, but skips unknown fields."""
+        return self.read({name: raw[name] for name in raw if name.lower() in self._fields})
+
     def read(self, raw: Any, field: str = "") -> dict[str, Any]:
         """Returns the non-null fields under their canonical names. Raises `ApiError`."""
         found: dict[str, Any] = {}

@@ -32,7 +32,7 @@ CONSUL_VERSION: Final = "1.22.0"
 """The Consul version whose API is emulated."""
 _ALIVE: Final = 1
 _FAILED: Final = 4
-_DEBUG_CONFIG: Final = {
+DEBUG_CONFIG: Final = {
     "ConnectEnabled": False,
     "GRPCPort": -1,
     "GRPCTLSPort": -1,
@@ -158,7 +158,7 @@ class ClusterEndpoints:
                     "Server": True,
                     "Version": CONSUL_VERSION,
                 },
-                "DebugConfig": _DEBUG_CONFIG,
+                "DebugConfig": DEBUG_CONFIG,
                 "Coord": None,
                 "Member": self._member(own[0]) if own else None,
                 "Stats": {

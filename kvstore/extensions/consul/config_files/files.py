@@ -63,8 +63,7 @@ def parse_definitions(content: bytes, source: str, found: Definitions) -> None:
     try:
         document = _parse(content, source)
         ignored: list[str] = []
-        # Consul loads `services` before `service`, and the later definition of an ID applies.
-        for key, value in sorted(document.items(), key=lambda item: not item[0].endswith("s")):
+        for key, value in document.items():
             kind = key.lower().removesuffix("s")
             if kind in ("service", "check"):
                 target = found.services if kind == "service" else found.checks

@@ -28,6 +28,7 @@ from aiohttp import web
 from kvstore.agent.commands.common import detect_local_address
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
 from kvstore.base.listeners import raise_file_limit
 from kvstore.base.tls_contexts import web_context
 from kvstore.cli.context import Session
@@ -36,7 +37,7 @@ from kvstore.extensions.consul.config_files.services import host_definitions
 from kvstore.extensions.consul.local_agent.api import LocalApi
 from kvstore.extensions.consul.local_agent.dns import DnsForwarder
 from kvstore.extensions.consul.local_agent.members import Members
-from kvstore.extensions.consul.local_agent.state import LocalState
+from kvstore.extensions.consul.local_agent.state import LocalState, state_of_consul
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
 from kvstore.frontends.http.cross_origin import host_check
@@ -79,7 +80,8 @@ class LocalAgent:
             _with_port(each if "://" in each else f"{scheme}://{each}", 8500, 8501)
             for each in session.endpoints
         ]
-        self._members = Members(list(dict.fromkeys(urls)), self._tls_context)
+        timeout_s = min(max(options["ttl_s"] / HEARTBEATS_PER_TTL, CALL_MIN_S), CALL_MAX_S)
+        self._members = Members(list(dict.fromkeys(urls)), self._tls_context, timeout_s)
         self._listen, self._listen_dns = (
             _listen_urls(options, "listen_consul"),
             _listen_urls(options, "listen_dns"),
@@ -181,7 +183,8 @@ class LocalAgent:
             lock = os.open(path.with_suffix(".lock"), os.O_CREAT | os.O_WRONLY, 0o600)
             stack.callback(os.close, lock)
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            state.restore()
+            consul_directory = Path(settings.get("data_dir") or directory)
+            state.restore(path.read_bytes() if path.exists() else state_of_consul(consul_directory))
         except (OSError, ValueError) as error:
             reason = "another agent is using it" if isinstance(error, BlockingIOError) else error
             raise StartError(

@@ -30,7 +30,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
 from kvstore.extensions.consul.check_definitions import STATUSES
 from kvstore.extensions.consul.check_states import CheckState
-from kvstore.extensions.consul.cluster import _DEBUG_CONFIG, CONSUL_VERSION
+from kvstore.extensions.consul.cluster import CONSUL_VERSION, DEBUG_CONFIG
 from kvstore.extensions.consul.config_files.services import embedded_checks
 from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
 from kvstore.extensions.consul.forwarding import REQUEST_HEADERS, relay_response
@@ -265,7 +265,7 @@ class LocalApi(HttpApi):
 
     def _check(self, id_: str) -> LocalCheck:
         if id_ not in self._state.checks:
-            raise member_api._unknown_check(id_)
+            raise member_api.unknown_check(id_)
         return self._state.checks[id_]
 
     # ---- writes ----------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class LocalApi(HttpApi):
         if is_wildcard(body.get("Address", "")):
             raise ValueError("Invalid service address")
         member_api.check_meta(body.get("Meta", {}), "Service")
-        member_api._check_weights(body)
+        member_api.check_weights(body)
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         id_, state = body.get("ID") or body["Name"], self._state
         body.update(ID=id_, Service=body["Name"], Token=self._stored_token(req))
@@ -319,7 +319,7 @@ class LocalApi(HttpApi):
         replaced = state.checks_of(id_) if req.flag("replace-existing-checks") else ()
         state.update([service], checks, without_checks=[each.id for each in replaced])
         warning = (
-            {} if sidecar is None else {"Warning": f'299 - "{member_api._SIDECAR_UNSUPPORTED}"'}
+            {} if sidecar is None else {"Warning": f'299 - "{member_api.SIDECAR_UNSUPPORTED}"'}
         )
         return replace(await self._commit(), headers=warning)
 
@@ -329,7 +329,7 @@ class LocalApi(HttpApi):
         return await self._commit()
 
     async def _set_maintenance(self, subject: str, req: ConsulRequest) -> ConsulResult:
-        reason = member_api._maintenance(req, subject)
+        reason = member_api.maintenance_reason(req, subject)
         id_ = maintenance_id(req.require_name("service ID") if subject == "service" else "")
         await self._require(req, "write", lambda: [self._owner(req.name)])
         if reason is None:
@@ -426,12 +426,12 @@ class LocalApi(HttpApi):
         id_, state = req.require_name("service ID"), self._state
         with suppress(TimeoutError):
             async with asyncio.timeout(req.wait_s):
-                while id_ in state.services and member_api._hash(
+                while id_ in state.services and member_api.content_hash(
                     state.services[id_].row
                 ) == req.text("hash"):
                     await state.changed.wait()
         await self._require(req, "read", lambda: [self._owner(id_)])
-        digest = member_api._hash(state.services[id_].row)
+        digest = member_api.content_hash(state.services[id_].row)
         return ConsulResult(
             {**self._service_row(id_), "ContentHash": digest},
             headers={"X-Consul-Contenthash": digest},
@@ -448,17 +448,17 @@ class LocalApi(HttpApi):
     async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
         if req.require_name("serviceID") not in self._state.services:
             row: Row = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-            return member_api._health_response(req, f"ServiceId {req.name} not found", row)
+            return member_api.health_response(req, f"ServiceId {req.name} not found", row)
         await self._require(req, "read", lambda: [self._owner(req.name)])
         row = self._health(req.name)
-        return member_api._health_response(req, row["AggregatedStatus"], row)
+        return member_api.health_response(req, row["AggregatedStatus"], row)
 
     async def _health_by_name(self, req: ConsulRequest) -> ConsulResult:
         service = "service", req.require_name("service Name")
         await self._require(req, "read", lambda: [service])
         rows = [self._health(id_) for id_ in self._state.services if self._owner(id_) == service]
         status = worst(row["AggregatedStatus"] for row in rows)
-        return member_api._health_response(
+        return member_api.health_response(
             req, status if rows else f"ServiceName {req.name} Not Found", rows
         )
 
@@ -483,7 +483,7 @@ class LocalApi(HttpApi):
                     "Server": False,
                     "Version": CONSUL_VERSION,
                 },
-                "DebugConfig": _DEBUG_CONFIG,
+                "DebugConfig": DEBUG_CONFIG,
                 "Coord": None,
                 "Member": {
                     "Name": node.name,

@@ -55,7 +55,11 @@ class MemberRequest(NamedTuple):
 class Members:
     """The members' Consul listeners. Must be closed."""
 
-    def __init__(self, urls: Sequence[str], tls: Callable[[], ssl.SSLContext]) -> None:
+    def __init__(
+        self, urls: Sequence[str], tls: Callable[[], ssl.SSLContext], timeout_s: float
+    ) -> None:
+        """`timeout_s` is how long `call` waits for one member."""
+        self._timeout_s = timeout_s
         self._urls = random.sample(urls, len(urls))
         """The current member is first."""
         self._tls = tls
@@ -75,7 +79,7 @@ class Members:
             headers,
             content,
             wait_s=wait_s,
-            timeout_s=limits.HOLD_S,
+            timeout_s=self._timeout_s,
             is_own=True,
         )
         async with self.send(request) as connection:

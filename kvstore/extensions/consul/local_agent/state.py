@@ -20,6 +20,7 @@ from typing import Any, Final
 from kvstore.agent.health import LOCAL_HOST
 from kvstore.base.atomic_files import write_atomic
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE
 from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest
 from kvstore.extensions.consul.check_states import EXPIRED, SERVICE_MAINTENANCE, consul_output
 from kvstore.extensions.consul.config_files.services import HostDefinitions, check_request
@@ -40,6 +41,14 @@ from kvstore.store.storage.disk import OsDisk
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1
+_CORRUPTION: Final = (
+    LookupError,
+    TypeError,
+    AttributeError,
+    ArithmeticError,
+    RecursionError,
+    ApiError,
+)
 _THRESHOLDS: Final = {
     "passing": CheckStatus.UP,
     "warning": CheckStatus.DEGRADED,
@@ -110,8 +119,43 @@ def parse_state(
             for id_, (status, output, expires) in saved["results"].items()
         }
         return [*map(LocalService, saved["services"])], [*map(LocalCheck, saved["checks"])], results
-    except (LookupError, TypeError, AttributeError, ArithmeticError, RecursionError, ApiError):
+    except _CORRUPTION:
         raise ValueError("it is corrupt") from None
+
+
+def state_of_consul(directory: Path) -> bytes:
+    """Converts what a Consul agent has saved in its data directory to a state file. Raises OSError
+    or ValueError."""
+    state: dict[str, Any] = {"format": _FORMAT, "services": [], "checks": [], "results": {}}
+    for folder in filter(
+        Path.exists, (directory / each for each in ("services", "checks", "checks/state"))
+    ):
+        for path in sorted(folder.iterdir()):
+            try:
+                if path.is_file() and path.suffix != ".tmp":
+                    _adopt(json.loads(path.read_bytes()), state)
+            except (ValueError, *_CORRUPTION) as error:
+                raise ValueError(f"cannot adopt Consul's {path} ({error})") from None
+    return json.dumps(state).encode()
+
+
+def _adopt(saved: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+    fields = {"Token": saved.get("Token", "")}
+    if service := saved.get("Service"):
+        if service.get("Kind"):
+            _LOG.warning("not adopting service %r, which needs Consul's mesh", service["ID"])
+            return
+        fields |= AGENT_SERVICE.read_known(service) | {"Service": service["Service"]}
+        state["services"].append(LocalService(fields).fields)
+    elif check := saved.get("Check"):
+        if check["ServiceID"].endswith("-sidecar-proxy"):
+            return  # goes with its service, and may be an alias check
+        kind = saved["ChkType"]
+        fields = AGENT_CHECK.read_known(kind) | fields if kind else {"Maintenance": check["Notes"]}
+        fields |= {name: check[name] for name in ("CheckID", "ServiceID", "Name", "Notes")}
+        state["checks"].append(LocalCheck(fields).fields)
+    else:
+        state["results"][saved["CheckID"]] = saved["Status"], saved["Output"], saved["Expires"]
 
 
 class LocalState:
@@ -255,20 +299,21 @@ class LocalState:
 
     # ---- the state file --------------------------------------------------------------------
 
-    def restore(self) -> None:
-        """Adds the saved state to that from the files, which takes precedence. Raises OSError or
-        ValueError."""
-        if self._path.exists():
-            services, checks, results = parse_state(self._path.read_bytes())
-            self.update(
-                [each for each in services if each.row["ID"] not in self.services],
-                [each for each in checks if each.id not in self.checks],
-            )
-            for id_, (status, output, expires) in results.items():
-                if (check := self.checks.get(id_)) and check.expiry:
-                    left_s = min(expires - time.time(), check.fields["TTL"])
-                    check.status, check.output = status if left_s > 0 else "critical", output
-                    self._expire_after(check, left_s)
+    def restore(self, content: bytes) -> None:
+        """Adds a saved state to that from the files, which takes precedence. Raises ValueError."""
+        services, checks, results = parse_state(content)
+        for check in checks:
+            check.status = "critical"  # its initial status may be long outdated
+        self.update(
+            [each for each in services if each.row["ID"] not in self.services],
+            [each for each in checks if each.id not in self.checks],
+        )
+        for check in self.checks.values():
+            if check.expiry and check.id in results:
+                status, check.output, expires = results[check.id]
+                left_s = min(expires - time.time(), check.fields["TTL"])
+                check.status = status if left_s > 0 else "critical"
+                self._expire_after(check, left_s)
         for service in self.services.values():
             service.is_pending = False  # the catalog's overridden tags outlast a restart
 

@@ -120,13 +120,13 @@ class CatalogSync:
             await asyncio.sleep(limits.SYNC_INTERVAL_MIN_S)
 
     async def send_heartbeats(self) -> None:
-        """Runs until canceled. Only `run` revives a failed node, after updating the checks."""
+        """Runs until canceled. A node known to have failed waits for `run` to update it."""
         interval_s = self._ttl_s / HEARTBEATS_PER_TTL
         while True:
             due = time.monotonic() + interval_s
             if self.has_joined and self._is_alive():
-                with suppress(ApiError, TimeoutError):
-                    await asyncio.wait_for(self._register_node(), interval_s)
+                with suppress(ApiError):
+                    await self._register_node()
             await asyncio.sleep(due - time.monotonic())
 
     async def leave(self) -> None:

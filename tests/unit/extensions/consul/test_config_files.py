@@ -49,6 +49,18 @@ def test_an_object_may_be_written_as_a_list_of_blocks(tmp_path):
     assert web.weight == 3
 
 
+def test_check_is_numbered_after_checks_and_a_shared_id_goes_to_the_later_service(tmp_path):
+    shared = 'checks { id = "c" tcp = ":1" interval = "1s" }'
+    (a, b), warnings = load(
+        tmp_path,
+        a_hcl=f'service {{ name = "a" port = 80.0 check {{ ttl = "1s" }} {shared} }}',
+        b_hcl=f'service {{ name = "b" tagged_addresses = [{{ wan = [{{ port=1 }}] }}] {shared} }}',
+    )
+    assert (a.port, a.external_checks) == (80, ("service:a:2",))
+    assert [each.name for each in (*a.checks, *b.checks)] == ["c:a", "c"]
+    assert "takes the check ID" in warnings[0]
+
+
 def test_every_setting_without_an_effect_is_reported_without_its_value(tmp_path):
     services, warnings = load(
         tmp_path,

@@ -1,0 +1,395 @@
+"""`kvstore agent run --listen-consul`, as applications see it and compared with Consul."""
+
+import json
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+
+import dns.message
+import dns.query
+import pytest
+
+from kvstore.client import Client, users
+from tests.support.agents import Agent
+from tests.support.builds import environment
+from tests.support.real_consul import NODE, real_consul
+from tests.support.servers import KVSTORE, free_ports, make_cluster
+from tests.support.time_limits import until
+from tests.support.tools import require
+
+pytestmark = pytest.mark.process
+
+APP = {"Name": "app", "Port": 80, "Check": {"TTL": "1h"}}
+REGISTER = "agent/service/register"
+
+
+class Api:
+    """A Consul client."""
+
+    def __init__(self, port, token=""):
+        self.port, self.token = port, token
+
+    def send(self, method, path, body=None, **headers):
+        data = body if isinstance(body, bytes | None) else json.dumps(body)
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=60)) as connection:
+            try:
+                connection.request(
+                    method, f"/v1/{path}", data, {"X-Consul-Token": self.token, **headers}
+                )
+            except ConnectionRefusedError:
+                return 0, b""
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    def get(self, path, method="GET", body=None):
+        status, text = self.send(method, path, body)
+        assert status == 200, text
+        return json.loads(text or "null")
+
+    def put(self, path, body=None):
+        return self.get(path, "PUT", body)
+
+    def wait(self):
+        until(lambda: self.send("GET", "status/leader")[0] == 200, "the API is open", 30)
+
+    def checks(self, node="host"):
+        return {each["CheckID"]: each["Status"] for each in self.get(f"health/node/{node}")}
+
+    def cli(self, *words):
+        variables = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{self.port}", "CHECKPOINT_DISABLE": "1"}
+        command = [require("consul"), *words]
+        return subprocess.check_output(
+            command, env={**os.environ, **variables}, text=True, timeout=60
+        )
+
+
+class Site(ExitStack):
+    """A cluster, and a host with definition files."""
+
+    def __init__(self, directory, size=1, flags=()):
+        super().__init__()
+        self.directory, self.files = directory, directory / "consul.d"
+        self.files.mkdir()
+        port, self.dns_port, *ports = free_ports(2 + 2 * size)
+        self.local, self.member = Api(port), Api(ports[0])
+        self.cluster = make_cluster(directory, size=size)
+        addresses = [f"127.0.0.1:{each}" for each in ports]
+        for server, http, udp in zip(
+            self.cluster.servers, addresses, addresses[size:], strict=False
+        ):
+            server.extra = (
+                f"--listen-consul={http}",
+                f"--listen-dns={udp}",
+                *(each.format(http) for each in flags),
+            )
+        self.flags = (
+            f"--listen-consul={port}",
+            f"--consul-endpoints={','.join(addresses[:size])}",
+            f"--listen-dns={self.dns_port}",
+            f"--dns-endpoints={','.join(addresses[size:])}",
+            f"--consul-config={self.files}",
+            f"--data-dir={directory / 'state'}",
+            "--node=host",
+        )
+        self.enter_context(self.cluster)
+        self.member.wait()
+
+    def write(self, name, **document):
+        (self.files / f"{name}.json").write_text(json.dumps(document))
+
+    def start(self, *flags, wait=True):
+        agent = Agent(self.directory / "agent", self.cluster.endpoints, *self.flags, *flags)
+        self.callback(agent.close)
+        if wait:
+            self.local.wait()
+        return agent
+
+    def resolve(self, service, transport=dns.query.udp):
+        query = dns.message.make_query(f"{service}.service.consul", "A")
+        response = transport(query, "127.0.0.1", 10, self.dns_port)
+        return [each.address for records in response.answer for each in records]
+
+    def secure(self):
+        with Client(self.cluster.endpoints) as client:
+            client.call(users.user_add("root", "root"))
+            client.call(users.user_grant_role("root", "root"))
+            self.member.token = client.call(users.token_create("root", "root"))
+            client.call(users.auth_enable())
+
+    def token(self, name, rules):
+        self.member.put("acl/policy", {"Name": name, "Rules": rules})
+        return self.member.put("acl/token", {"Policies": [{"Name": name}]})["SecretID"]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path) as started:
+        yield started
+
+
+def test_the_catalog_follows_the_host_through_restores_reloads_and_restarts(site):
+    local, member = site.local, site.member
+    empty = member.send("GET", "snapshot")[1]
+    check = {"tcp": f"localhost:{member.port}", "interval": "1s"}
+    site.write("web", service={"name": "web", "enable_tag_override": True, "check": check})
+    agent = site.start()
+    local.put(REGISTER, APP)
+    local.put("agent/check/pass/service:app")
+    healthy = dict.fromkeys(("serfHealth", "service:app", "service:web"), "passing")
+    until(lambda: member.checks() == healthy, "all are registered")
+    assert site.resolve("app") == site.resolve("app", dns.query.tcp) == ["127.0.0.1"]
+    local.put("snapshot", empty)
+    until(lambda: member.checks() == healthy, "all are registered again")
+    local.put("kv/large", value := os.urandom(512 * 1024))
+    assert local.send("GET", "kv/large?raw") == (200, value)
+
+    def tags():
+        return member.get("catalog/services")
+
+    with Client(site.cluster.endpoints) as client:
+        record = {"address": "host", "ports": {"main": 1}}
+        client.put("/kvstore/services/default/native/1", json.dumps(record))
+    for name in ("web", "app", "unknown"):
+        service = {"Service": name, "Tags": ["x"]}
+        member.put("catalog/register", {"Node": "host", "SkipNodeUpdate": True, "Service": service})
+    until(lambda: tags() == {"web": ["x"], "app": [], "native": []}, "only the override remains")
+
+    site.write("new", service={"name": "new"})
+    site.write("bad", service={"port": 1})
+    assert b"bad.json" in local.send("PUT", "agent/reload")[1]
+    assert set(local.get("agent/services")) == {"app", "web"}
+    site.write("bad")
+    agent.send(signal.SIGHUP)
+    until(lambda: tags() == {"web": ["x"], "app": [], "native": [], "new": []}, "the reload")
+
+    local.put("agent/service/maintenance/web?enable=true")
+    local.put("agent/maintenance?enable=true")
+    until(lambda: "_node_maintenance" in member.checks(), "maintenance mode")
+    before = member.checks()
+    assert agent.stop() == 0
+    assert tags() == {"native": []}
+    site.start()
+    until(lambda: member.checks() == before, "the state is restored")
+    assert "Traceback" not in agent.log()
+
+
+def test_clients_have_only_their_own_token_or_the_default_token(site):
+    site.secure()
+    local, member = site.local, site.member
+    identity = {"NodeIdentities": [{"NodeName": "host", "Datacenter": "dc1"}]}
+    tokens = {
+        "agent": member.put("acl/token", identity)["SecretID"],
+        "default": site.token("default", 'key "open" { policy = "write" }'),
+    }
+    app, web = (
+        site.token(each, f'service "{each}" {{ policy = "write" }}') for each in ("app", "web")
+    )
+    site.write(
+        "a", acl={"tokens": tokens}, service={"name": "web", "token": web, "check": {"ttl": "1h"}}
+    )
+    agent, client = site.start(f"--token={member.token}"), Api(local.port, app)
+    client.put(REGISTER, APP)
+    client.put("agent/check/pass/service:app")
+    expected = {"serfHealth": "passing", "service:app": "passing", "service:web": "critical"}
+    until(lambda: member.checks() == expected, "each token registers its service")
+    assert local.put("kv/open")
+    assert (local.get("agent/checks"), list(client.get("agent/services"))) == ({}, ["app"])
+    assert Api(local.port, "unknown").send("GET", "agent/services") == (403, b"ACL not found")
+    for path, body in (
+        ("kv/closed", None),
+        ("session/create", None),
+        ("agent/reload", None),
+        ("agent/maintenance?enable=true", None),
+        ("agent/check/pass/service:web", None),
+        ("agent/check/register", {"Name": "of the node", "TTL": "1s"}),
+        ("agent/service/deregister/web", None),
+        (REGISTER, {**APP, "ID": "web"}),
+        (REGISTER, {**APP, "Check": {"CheckID": "service:web", "TTL": "1s"}}),
+    ):
+        assert [each.send("PUT", path, body)[0] for each in (local, client)] == [403, 403], path
+    for headers in ({}, {"Host": "other.example"}):
+        assert local.send("PUT", "kv/open", Origin="http://other.example", **headers)[0] == 403
+    script = {**APP, "Check": {"Args": ["true"], "Interval": "1s"}}
+    assert b"Scripts are disabled" in client.send("PUT", REGISTER, script)[1]
+    assert (site.directory / "state/kvstore-agent.json").stat().st_mode & 0o777 == 0o600
+    Api(local.port, member.token).put("agent/maintenance?enable=true")
+    until(lambda: "_node_maintenance" in member.checks(), "maintenance mode")
+    assert agent.stop() == 0
+    assert member.get("catalog/nodes") == []
+    assert not any(each in agent.log() for each in (app, web, member.token, *tokens.values()))
+    assert "cannot" not in agent.log()
+
+
+@pytest.mark.slow
+def test_clients_do_not_get_the_identity_in_the_agents_certificate(tmp_path):
+    certs, (port,) = tmp_path / "certs", free_ports(1)
+    for words in (("init", certs), ("user", "root", certs)):
+        subprocess.run([*KVSTORE[:-1], "cert", *words], check=True, env=environment())
+    flags = (
+        f"--listen-consul={{}},https://127.0.0.1:{port}",
+        "--client-cert-auth",
+        f"--cert-file={certs}/server.pem",
+        f"--key-file={certs}/server.key",
+        f"--trusted-ca-file={certs}/ca.pem",
+    )
+    with Site(tmp_path, flags=flags) as site:
+        site.secure()
+        agent = site.start(wait=False)
+        assert agent.wait() == 125
+        assert "node:write" in agent.log()
+        site.start(
+            f"--consul-endpoints=127.0.0.1:{port}",
+            f"--cacert={certs}/ca.pem",
+            f"--cert={certs}/user-root.pem",
+            f"--key={certs}/user-root.key",
+        )
+        until(site.member.checks, "the certificate registers the node")
+        for path in ("kv/a", "kv/a?token=", "kv/a?token=%20", "kv/a?token=Bearer%20", REGISTER):
+            assert site.local.send("PUT", path, APP)[0] == 403, path
+        assert site.local.get("catalog/nodes") == []
+        assert Api(site.local.port, site.member.token).put("kv/a")
+
+
+@pytest.mark.slow
+def test_services_and_sessions_fail_with_the_agent_and_outlast_the_cluster(site):
+    local, member = site.local, site.member
+    agent = site.start("--ttl=3s")
+    local.put(REGISTER, APP)
+    local.put("agent/check/pass/service:app")
+    assert local.put(f"kv/lock?acquire={local.put('session/create')['ID']}")
+    index = member.get("catalog/nodes")[0]["ModifyIndex"]
+    time.sleep(5)
+    assert member.get("catalog/nodes")[0]["ModifyIndex"] == index  # heartbeats write nothing
+    assert member.get("session/node/host")
+    agent.stop(signal.SIGKILL)
+    until(lambda: not member.get("kv/lock")[0].get("Session"), "the lock is released")
+    assert not member.get("health/service/app?passing")
+    agent = site.start("--ttl=3s")
+    until(lambda: site.resolve("app"), "the service is back")
+    agent.send(signal.SIGSTOP)
+    until(lambda: member.checks()["serfHealth"] == "critical", "the node fails")
+    agent.send(signal.SIGCONT)
+    until(lambda: site.resolve("app"), "the node recovers")
+    local.put("agent/check/pass/service:app")
+    site.cluster.servers[0].kill()
+    local.put("agent/check/warn/service:app")
+    assert local.send("GET", "catalog/services")[0] == 500
+    site.cluster.servers[0].start()
+    member.wait()
+    until(lambda: member.checks() == {"serfHealth": "passing", "service:app": "warning"}, "sync")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
+def test_requests_continue_while_each_member_fails(tmp_path, how):
+    with Site(tmp_path, 3) as site, ThreadPoolExecutor(8) as pool:
+        local, done, results = site.local, threading.Event(), Counter()
+        site.start()
+        local.put(REGISTER, APP)
+        local.put("agent/check/pass/service:app")
+        local.put("kv/watched", b"old")
+        session = local.put("session/create", {"TTL": "10s"})["ID"]
+        index = local.get("kv/watched")[0]["ModifyIndex"]
+        requests = {
+            "lookup": lambda: local.get("health/service/app?passing"),
+            "blocking": lambda: local.get(f"kv/watched?index={index}&wait=3s"),
+            "dns": lambda: site.resolve("app") and site.resolve("app", dns.query.tcp),
+            "ttl": lambda: local.put("agent/check/pass/service:app") is None,
+            "renew": lambda: local.put(f"session/renew/{session}"),
+            "write": lambda: local.send("PUT", "kv/a", os.urandom(8))[0] == 200,
+        }
+
+        def run(name):
+            while not done.wait(0.02):
+                results[name, bool(requests[name]())] += 1
+
+        running = [pool.submit(run, each) for each in requests]
+        try:
+            for server in site.cluster.servers:
+                server.signal(how)
+                time.sleep(6)
+                server.kill()
+                server.start()
+                time.sleep(2)
+        finally:
+            done.set()
+        for each in running:
+            each.result()
+        print(results)
+        assert results.pop(("write", False), 0) <= 3  # one in flight per failure
+        assert set(results) == {(each, True) for each in requests}
+
+
+def visible(api):
+    """Returns the local and the catalog's services and checks."""
+    fields = ("CheckID", "Name", "Notes", "ServiceID", "ServiceName", "Status")
+    checks = (api.get("agent/checks").values(), api.get(f"health/node/{NODE}"))
+    services = (
+        api.get("agent/services"),
+        (api.get(f"catalog/node/{NODE}") or {}).get("Services", {}),
+    )
+    names = ("ID", "Service", "Tags", "Port", "Address", "Meta", "Weights")
+    return (
+        [sorted([row[name] for name in fields] for row in rows) for rows in checks],
+        [
+            [
+                [row[name] or None for name in names]
+                for id_, row in sorted(rows.items())
+                if id_ != "consul"
+            ]
+            for rows in services
+        ],
+    )
+
+
+@pytest.mark.slow
+def test_consul_behaves_alike_and_its_saved_state_is_adopted(site, tmp_path):
+    tcp = {"tcp": f"localhost:{site.member.port}", "interval": "1s"}
+    web = {"name": "web", "check": {"ttl": "1h"}, "checks": [tcp]}
+    site.write("a", service=web, check={"name": "disk", "ttl": "1h", "status": "passing"})
+    (extra := tmp_path / "extra.hcl").write_text('service { name = "extra" port = 1 }')
+    # Without -dev, which is the second argument, Consul saves its state.
+    (wrapper := tmp_path / "consul").write_text(
+        f'#!/bin/sh\nexec {require("consul")} agent "$3" -config-dir={site.files}\n'
+    )
+    wrapper.chmod(0o755)
+    settings = {"server": True, "bootstrap": True, "data_dir": str(tmp_path / "saved")}
+    steps = (
+        lambda api: api.put(REGISTER, {**APP, "Checks": [tcp], "Tags": ["a"], "Meta": {"k": "v"}}),
+        lambda api: api.put("agent/check/pass/service:app:1"),
+        lambda api: api.put("agent/check/update/service:web:2", {"Status": "warning"}),
+        lambda api: api.put(REGISTER, APP),
+        lambda api: api.put("agent/check/pass/service:app"),
+        lambda api: api.put(f"{REGISTER}?replace-existing-checks=true", APP),
+        lambda api: api.put("agent/check/register", {"Name": "n", **tcp}),
+        lambda api: api.put("agent/check/register", {"Name": "s", "ServiceID": "web", **tcp}),
+        lambda api: api.put("agent/check/deregister/n"),
+        lambda api: api.cli("services", "register", extra),
+        lambda api: api.cli("services", "deregister", "-id=extra"),
+        lambda api: api.cli("lock", "job", "echo locked"),
+        lambda api: api.cli("maint", "-enable", "-service=web", "-reason=r"),
+        lambda api: api.cli("maint"),
+        lambda api: site.write("b", service={"name": "new"}) or api.cli("reload"),
+        lambda api: api.send("GET", "agent/health/service/name/app?format=text"),
+        lambda api: api.cli("maint", "-enable"),
+        lambda api: api.send("GET", "agent/health/service/id/app?format=text"),
+    )
+    agent = site.start(f"--node={NODE}")
+    with real_consul(str(wrapper), tmp_path / "real", settings) as running:
+        consul = Api(running.http_port)
+        for number, step in enumerate(steps):
+            assert step(site.local) == step(consul), number
+            try:
+                until(lambda: visible(site.local) == visible(consul), timeout_s=2)
+            except AssertionError:
+                assert visible(site.local) == visible(consul), number
+        expected = visible(consul)
+    assert agent.stop() == 0
+    site.start(f"--node={NODE}", f"--data-dir={tmp_path / 'saved'}")
+    until(lambda: visible(site.local) == expected, "Consul's state is adopted", 3)
