@@ -257,6 +257,17 @@ def test_clients_do_not_get_the_identity_in_the_agents_certificate(tmp_path):
 
 
 @pytest.mark.slow
+def test_large_definitions_are_rejected_and_large_output_hides_no_failure(site):
+    site.start()
+    check = {"TTL": "1h", "Status": "passing", "Notes": "n" * 62_000}
+    assert site.local.send("PUT", REGISTER, {**APP, "Checks": [check, check]})[0] == 400
+    site.local.put(REGISTER, {**APP, "Check": check})
+    until(lambda: site.resolve("app"), "it is registered")
+    site.local.put("agent/check/update/service:app", {"Status": "critical", "Output": "o" * 4000})
+    until(lambda: site.member.checks()["service:app"] == "critical", "the failure is stored")
+
+
+@pytest.mark.slow
 def test_services_and_sessions_fail_with_the_agent_and_outlast_the_cluster(site):
     local, member = site.local, site.member
     agent = site.start("--ttl=3s")

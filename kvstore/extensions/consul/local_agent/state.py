@@ -37,10 +37,14 @@ from kvstore.model.checks.thresholds import (
 )
 from kvstore.model.instances import check as check_instance
 from kvstore.model.instances import encode
+from kvstore.model.limits import VALUE_BYTES_MAX
+from kvstore.registry.service import address_and_ports
 from kvstore.store.storage.disk import OsDisk
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1
+_RESULT_BYTES: Final = 512
+"""Space in the catalog for a check's result without its output."""
 _CORRUPTION: Final = (
     LookupError,
     TypeError,
@@ -66,13 +70,15 @@ class LocalService:
     from_file: bool = False
     row: dict[str, Any] = field(init=False, compare=False)
     """The service as the catalog should have it, which includes overridden tags."""
+    size_bytes: int = field(init=False, compare=False)
     is_pending: bool = field(default=True, compare=False)
     """Whether this definition has yet to replace the catalog's."""
 
     def __post_init__(self) -> None:
         instance = instance_of(self.fields, "localhost")
-        check_instance(instance)
-        encode(instance)  # checks the size
+        address, ports = address_and_ports(instance)
+        check_instance(instance := instance._replace(address=address, ports=ports))
+        self.size_bytes = len(encode(instance))
         self.row = service_of(instance)
 
 
@@ -95,6 +101,7 @@ class LocalCheck:
         else:
             request = check_request(fields)
         self.definition, self.probe, self.status, self.output = request
+        self.size_bytes = len(json.dumps(self.definition)) + _RESULT_BYTES
         self.since = time.monotonic()
         """When the status last changed."""
         self.expiry: asyncio.TimerHandle | None = None
@@ -351,11 +358,18 @@ class LocalState:
         OsDisk().sync_dir(self._path.parent)
 
 
-def _check_limits(services: Collection[str], checks: Iterable[LocalCheck]) -> None:
+def _check_limits(services: Mapping[str, LocalService], checks: Collection[LocalCheck]) -> None:
+    sizes = Counter({id_: each.size_bytes for id_, each in services.items()})
+    for check in checks:
+        sizes[check.service_id] += check.size_bytes
     counts = Counter(each.service_id for each in checks if not each.is_maintenance)
     for what, count, limit in (
         ("services", len(services), limits.LOCAL_SERVICES_MAX),
         ("checks", counts.total(), limits.LOCAL_CHECKS_MAX),
+        *(
+            (f"bytes in {id_ or 'the node'!r:.80} and its checks", n, VALUE_BYTES_MAX)
+            for id_, n in sizes.most_common(1)
+        ),
         # One of the catalog's checks is reserved for maintenance mode.
         *(
             (f"checks of service {id_!r:.80}", n, CHECKS_MAX - 1)

@@ -61,6 +61,7 @@ class CatalogSync:
         self._outputs_due = 0.0
         self._next_pass = asyncio.Event()
         self._problems: set[str] = set()
+        self._last_error = ""
         self._logged: set[str] = set()
 
     async def flush(self) -> None:
@@ -224,7 +225,12 @@ class CatalogSync:
         rows = sorted(map(_catalog_check, checks), key=lambda row: row["Status"] != "critical")
         self._check_owners.update((each.id, each.service_id) for each in checks)
         body = {**body, "Address": self.node.address, "SkipNodeUpdate": True, "Checks": rows}
-        if written := await self._write("register", what, body, (token,)):
+        written = await self._write("register", what, body, (token,))
+        if not written and " is too large: " in self._last_error:  # the status matters most
+            for row in rows:
+                row["Output"] = "too large for the catalog; see /v1/agent/checks"
+            written = await self._write("register", what, body, (token,))
+        if written:
             self._checks.update((row["CheckID"], row) for row in rows)
         return written
 
@@ -264,8 +270,8 @@ class CatalogSync:
             except NoMemberError:
                 raise
             except ApiError as error:
-                reason = error.text
-        self._problems.add(f"cannot {verb} {what}: {reason}")
+                self._last_error = error.text
+        self._problems.add(f"cannot {verb} {what}: {self._last_error}")
         return False
 
     async def _register_node(self) -> None:
