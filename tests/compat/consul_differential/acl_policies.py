@@ -67,7 +67,7 @@ class Acls:
         self._rng = rng
         self.records: dict[str, dict[str, Any]] = {kind: {} for kind in _COUNTS}
         """By kind, the bodies by name or accessor ID."""
-        self._deleted_secret = random_uuid(rng)
+        self.deleted_secret = random_uuid(rng)
         # Consul 1.7.3 has no node identities, so it gets the policies that they stand for.
         for node in EXTERNAL_NODES:
             rules = f'node "{node}" {{ policy = "write" }} service_prefix "" {{ policy = "read" }}'
@@ -95,13 +95,13 @@ class Acls:
             return f"update {kind}"
         name = rng.choice(names)
         self._pair.send("DELETE", lambda side: f"/v1/acl/{kind}/{side.ids.get(name, name)}")
-        self._deleted_secret = self.records[kind].pop(name).get("SecretID", self._deleted_secret)
+        self.deleted_secret = self.records[kind].pop(name).get("SecretID", self.deleted_secret)
         return f"delete {kind}"
 
     def choose_token(self) -> tuple[str, str]:
         """Returns a secret, and a description of its permissions."""
         if self._rng.random() < 0.04:
-            return self._deleted_secret, "a deleted token"
+            return self.deleted_secret, "a deleted token"
         token = self._rng.choice(list(self.records["token"].values()))
         roles = [self.records["role"].get(link["Name"], {}) for link in token["Roles"]]
         names = {link["Name"] for each in (token, *roles) for link in each.get("Policies", ())}

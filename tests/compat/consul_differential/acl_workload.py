@@ -156,12 +156,15 @@ class _Client:
         self._responses = [send(side, None if manage else self.token) for side in pair.sides]
         expected, actual = map(_outcome, self._responses)
         pair.history.append(f"{'(management) ' * manage}{method} {path} {body or ''} -> {actual}")
-        if (expected, actual) == (ALLOWED, DENIED) and not self._consul_allows(also_needs):
+        # kvstore rejects a deleted token even if the request needs no permission.
+        is_revoked = self.token == self._acls.deleted_secret
+        if (expected, actual) == (ALLOWED, DENIED) and (
+            is_revoked or not self._consul_allows(also_needs)
+        ):
             self._responses[1] = send(pair.kvstore, None)
             pair.compare(ALLOWED, _outcome(self._responses[1]))
             return STRICTER
         # A request that is both unauthorized and invalid may report either error.
-        is_revoked = self._responses[1].body == b"ACL not found"
         if {expected, actual} == {DENIED, FAILED} and (method != "GET" or is_revoked):
             denying = pair.consul if expected == DENIED else pair.kvstore
             if _outcome(send(denying, None)) == FAILED:
@@ -394,7 +397,7 @@ class _Client:
         needs = self._to_register(body["Name"]) if kind == "service" else []
         outcome = self._send("PUT", f"agent/{kind}/register", body, also_needs=needs)
         if outcome in (ALLOWED, STRICTER):
-            # Consul's agent updates the catalog with the registration's token, which may be revoked.
+            # Consul's agent updates the catalog with this token, which may later be revoked.
             self._send("PUT", f"agent/{kind}/register", body, manage=True)
         return outcome
 

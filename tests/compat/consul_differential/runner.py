@@ -75,6 +75,7 @@ def run(
     counts: Counter[str] = Counter()
     if acls := acls and "acl" not in (config or {}):
         config = {**(config or {}), **with_acls()}
+        flags = (*flags, "--dns-user=root")
     with running_pair(binary, directory, flags, config) as pair:
         for side in pair.sides if acls else ():
             _use_client_token(side)

@@ -25,6 +25,7 @@ from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, 
 from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.pb import consul_pb2 as pb
+from kvstore.store.statemachine.auth.acl import Access
 
 _Records: TypeAlias = dict[str, dict[str, Fields]]
 """Records by kind and ID."""
@@ -55,6 +56,10 @@ _DIFFERENCES: Final = {
         "deny and enable_key_list_policy is off"
     ),
 }
+_NODE_NAMES: Final = (
+    "node rules match an imported instance by its host's address instead of its name, until "
+    "`kvstore agent run --listen-consul` runs on that host"
+)
 
 
 class AclImporter:
@@ -182,8 +187,10 @@ class AclImporter:
         if data is None:
             raise ValueError("Consul no longer returns it")
         if kind == "policy":
-            parse_rules(rules := data if legacy else data["Rules"])
-            return {"Rules": rules}
+            rules = parse_rules(text := data if legacy else data["Rules"]).rules
+            if any(x.name and x.resource == "node" and x.access != Access.WRITE for x in rules):
+                self._warn(_NODE_NAMES)
+            return {"Rules": text}
         # A copy keeps its secret, unless the accessor now belongs to another token.
         has_secret = id_ == ANONYMOUS_ID or before.get("CreateTime") == record["CreateTime"]
         if data["SecretID"] == HIDDEN and not has_secret:

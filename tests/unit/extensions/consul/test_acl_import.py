@@ -1,0 +1,76 @@
+"""Tests the ACL import with records that Consul 1.7 cannot produce on demand."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from types import SimpleNamespace
+from uuid import uuid4
+
+from kvstore.agent.importer.http_client import SourceResponse
+from kvstore.cli.service_output.import_report import ImportReporter
+from kvstore.extensions.consul.importer.acls import AclImporter
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb.consul_pb2 import ImportAclResponse
+from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
+from tests.unit.extensions.consul.test_tokens import with_token
+from tests.unit.store.node.on_loop import on_loop
+
+
+async def copy(root, policies, tokens):
+    pages = {
+        "acl/tokens": tokens,
+        "acl/roles": [],
+        "acl/policies": policies,
+        "catalog/datacenters": ["dc1"],
+        "agent/self": {"DebugConfig": {"ACLResolverSettings": {"ACLDefaultPolicy": "allow"}}},
+        **{f"acl/policy/{each['ID']}": each for each in policies},
+        **{f"acl/token/{each['AccessorID']}": each for each in tokens},
+    }
+    calls = InProcessCalls(next(iter(root.opened.apis.values())).table)
+    caller = CallerInfo({"authorization": await root.users.log_in("root")}, "", None)
+
+    async def get(path, **_options):
+        return SourceResponse(200, {}, deepcopy(pages[path.removeprefix("/v1/")]))
+
+    async def call(unary):
+        path, request = "/kvstore.consul.v1.Consul/ImportAcl", unary.request.SerializeToString()
+        return ImportAclResponse.FromString(await calls.call_raw(path, request, caller))
+
+    source, client = SimpleNamespace(get=get, base_url="http://consul"), SimpleNamespace(call=call)
+    await AclImporter(source, client, ImportReporter("simple", dry_run=False), dry_run=False).copy()
+
+
+@on_loop
+async def test_only_complete_and_valid_tokens_work(tmp_path, capsys):
+    good, bad = (
+        {"ID": str(uuid4()), "Name": name, "Rules": rules(f"key k {level}", "node db deny")}
+        for name, level in (("good", "write"), ("bad", "never"))
+    )
+    variants = {
+        "s-login": {"AuthMethod": "kubernetes"},
+        "s-node": {"NodeIdentities": [{"NodeName": "n", "Datacenter": "dc1"}]},
+        "s-expired": {"ExpirationTime": "1970-01-01T01:00:00.001+01:00"},
+        "s-templated": {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]},
+        "s-partial": {"Policies": [good, bad]},
+        "s-rejected": {"ServiceIdentities": [{"ServiceName": "no name"}]},
+    }
+    common = {"CreateTime": "2020-01-01T00:00:00Z", "Policies": [good]}
+    tokens = [
+        {"AccessorID": str(uuid4()), "SecretID": secret, **common, **fields}
+        for secret, fields in variants.items()
+    ]
+
+    async def working():
+        return [x for x in variants if await status(with_token(root, x), "PUT", "kv/k") == 200]
+
+    async with secured(tmp_path) as root:
+        own = await client_with(root, "own", rules("key k write"))
+        await copy(root, [good, bad], tokens)
+        assert await working() == ["s-login", "s-node"]
+        output = "".join(capsys.readouterr())
+        for text in ("4 left out", "cannot log in", "default_policy is allow", "node rules"):
+            assert text in output
+        assert not [secret for secret in variants if secret in output]
+        await copy(root, [good], tokens[:1])
+        assert await working() == ["s-login"]
+        assert await status(own, "PUT", "kv/k") == 200

@@ -1,0 +1,26 @@
+"""Authorization cases that the differential test with Consul has found."""
+
+from __future__ import annotations
+
+from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
+from tests.unit.store.node.on_loop import on_loop
+
+
+@on_loop
+async def test_check_operation_needs_the_named_and_the_actual_service(tmp_path):
+    async def run(verb, check_id, service_id, name):
+        check = {"Node": "n", "CheckID": check_id, "ServiceID": service_id, "ServiceName": name}
+        return await status(web, "PUT", "txn", [{"Check": {"Verb": verb, "Check": check}}])
+
+    async with secured(tmp_path) as root:
+        web = await client_with(root, "web", rules("service web write"))
+        for name in ("web", "db"):
+            body = {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": name}}
+            body["Check"] = {"CheckID": name, "ServiceID": name}
+            assert await status(root, "PUT", "catalog/register", body) == 200
+        for verb in ("set", "delete"):
+            assert await run(verb, "web", "web", "db") == 409
+            assert await run(verb, "db", "web", "web") == 409
+            assert await run(verb, "web", "web", "web") == 200
+        assert await run("set", "new", "db", "web") == 409
+        assert await run("delete", "missing", "missing", "web") == 200
