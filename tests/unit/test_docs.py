@@ -80,6 +80,7 @@ FOREIGN_FLAGS = {
     *("--force-reinstall", "--no-deps"),  # pip
     *("--reset-then-reuse-values", "--reuse-values"),  # Helm
     "--workload",
+    "--acls",
     *("--cascade", "--create-namespace", "--from-env-file"),
     *("--http1", "--http2-prior-knowledge"),
     *("--build", "--dns", "--dns-search", "--from-file", "--profile", "--unix-socket"),

@@ -309,6 +309,10 @@ class _Client:
     def _service(self) -> dict[str, Any]:
         return {"ID": self._rng.choice(_IDS), "Service": self._rng.choice(SERVICES), "Port": 80}
 
+    def _proxy_fields(self) -> dict[str, Any]:
+        proxy = {"DestinationServiceName": self._rng.choice(SERVICES)}
+        return {"Kind": "connect-proxy", "Proxy": proxy} if self._rng.random() < 0.1 else {}
+
     def _check(self, node: str) -> dict[str, Any]:
         rng = self._rng
         check = {"Node": node, "CheckID": rng.choice(_CHECKS), "Name": "c", "Status": "passing"}
@@ -319,9 +323,10 @@ class _Client:
     def catalog_register(self) -> str:
         rng, node = self._rng, self._rng.choice(EXTERNAL_NODES)
         body = {**self._node(node), "SkipNodeUpdate": rng.random() < 0.2}
+        body |= {"NodeMeta": {"rack": "1"}} if node < "n-10" and rng.random() < 0.8 else {}
         needs = []
         if rng.random() < 0.7:
-            body["Service"] = self._service()
+            body["Service"] = self._service() | self._proxy_fields()
             needs = self._to_register(body["Service"]["Service"])
         if rng.random() < 0.4:
             body["Check"] = self._check(node)
@@ -346,7 +351,7 @@ class _Client:
                 *(f"catalog/node/{node}", f"catalog/node-services/{node}", f"health/node/{node}"),
             )
         )
-        query = self._rng.choice(("", "", "?consistent", "?index=1&wait=1ms"))
+        query = self._rng.choice(("", "", "?consistent", "?node-meta=rack:1", "?index=1&wait=1ms"))
         if path == "catalog/services":
             return self._send(
                 "GET", path + query, rows=lambda names: sorted({*map(label_of, names)})
@@ -391,6 +396,7 @@ class _Client:
         if rng.random() < 0.6:
             kind, body = "service", {"ID": rng.choice(_IDS), "Name": rng.choice(SERVICES)}
             body |= {"Port": 80, "Check": check} if rng.random() < 0.6 else {"Port": 80}
+            body |= self._proxy_fields()
         else:
             kind, body = "check", {"Name": rng.choice(_CHECKS), **check}
             body["ServiceID"] = rng.choice(("", "", *_IDS))

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 from uuid import NAMESPACE_OID, uuid5
 
 from kvstore.agent.importer.http_client import SourceClient
+from kvstore.agent.importer.source import SourceError
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
@@ -80,7 +81,13 @@ class AclImporter:
         """Returns the paths to watch and their indexes. Raises SourceError or EtcdError."""
         source, indexes = {}, {}
         for kind, path in _LISTS.items():
-            response = await self._http.get(path, accept=(_DISABLED, _DENIED, _NOT_FOUND))
+            try:
+                response = await self._http.get(path, accept=(_DISABLED, _DENIED, _NOT_FOUND))
+            except SourceError as error:
+                if "legacy mode" not in str(error):
+                    raise
+                self._warn("ACLs are not imported: upgrade all Consul servers to 1.4 or later")
+                return {}
             if response.status == _DENIED:
                 self._warn("ACLs are not imported: use a source token with acl:write")
             if response.status in (_DISABLED, _DENIED, _NOT_FOUND):

@@ -52,7 +52,16 @@ READ_NAMES = (
     *("Heartbeat", "LeaseKeepAlive", "Ack"),
 )
 """The start of the name of each RPC that stores nothing."""
-CONFIDENTIAL = {"value", "password", "hashedPassword", "token", "secret", "text", "content"}
+CONFIDENTIAL = {
+    "record",
+    "value",
+    "password",
+    "hashedPassword",
+    "token",
+    "secret",
+    "text",
+    "content",
+}
 CONFIDENTIAL |= {"sha256", "certificates", "extra", "reason", "output", "before", "after"}
 
 

@@ -6,11 +6,12 @@ from copy import deepcopy
 from types import SimpleNamespace
 from uuid import uuid4
 
-from kvstore.agent.importer.http_client import SourceResponse
+from kvstore.agent.importer.http_client import SourceClient, SourceCredentials, SourceResponse
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.extensions.consul.importer.acls import AclImporter
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb.consul_pb2 import ImportAclResponse
+from tests.support.fake_consul import fake_consul
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
 from tests.unit.extensions.consul.test_tokens import with_token
 from tests.unit.store.node.on_loop import on_loop
@@ -38,6 +39,16 @@ async def copy(root, policies, tokens):
 
     source, client = SimpleNamespace(get=get, base_url="http://consul"), SimpleNamespace(call=call)
     await AclImporter(source, client, ImportReporter("simple", dry_run=False), dry_run=False).copy()
+
+
+@on_loop
+async def test_legacy_mode_is_a_warning(capsys):
+    async with fake_consul() as consul:
+        consul.error_response = 500, "The ACL system is currently in legacy mode."
+        http = SourceClient(consul.url, SourceCredentials())
+        assert await AclImporter(http, None, None, dry_run=False).copy() == {}
+        await http.close()
+    assert "ACLs are not imported" in capsys.readouterr().err
 
 
 @on_loop
