@@ -109,6 +109,10 @@ class ObjectSchema:
         for name in snake:
             self._fields[_with_underscores(name)] = self._fields[name.lower()]
 
+    def read_known(self, raw: Mapping[str, Any]) -> dict[str, Any]:
+        """Like `read`, but skips unknown fields."""
+        return self.read({name: raw[name] for name in raw if name.lower() in self._fields})
+
     def read(self, raw: Any, field: str = "") -> dict[str, Any]:
         """Returns the non-null fields under their canonical names. Raises `ApiError`."""
         found: dict[str, Any] = {}
@@ -341,7 +345,12 @@ TXN_SERVICE: Final = ObjectSchema(
     }
 )
 TXN_CHECK: Final = ObjectSchema(
-    {"Verb": _string, "Check": ObjectSchema({**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS}).read}
+    {
+        "Verb": _string,
+        "Check": ObjectSchema(
+            {**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS, "ServiceName": _string}
+        ).read,
+    }
 )
 """`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""
 
@@ -358,7 +367,7 @@ _ACL_COMMON: Final[Mapping[str, FieldParser]] = {
     **_INDEXES,
     "Description": _string,
     "Hash": _ignored,
-    "Imported": _ignored,
+    "Imported": lambda value, _field: value,
     "Namespace": _must_be_empty,
     "Partition": _must_be_empty,
 }
