@@ -47,7 +47,7 @@ COMPILED = {
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
     "kvstore/extensions/consul": "body_fields change_index check_definitions "
-    "check_states kv kv_operations nodes request response view",
+    "check_states filtering kv kv_operations nodes request response rows service_rows view",
     "kvstore/frontends/http": "connection fast_path messages request_head",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "keys services",

@@ -22,6 +22,7 @@ from kvstore.extensions.consul.acl.access import (
     Authorizer,
     is_service_visible,
     is_visible,
+    rules_of,
 )
 from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
 from kvstore.extensions.consul.check_definitions import (
@@ -35,7 +36,7 @@ from kvstore.extensions.consul.model.services import instance_of, service_name_o
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import DENIED, EMPTY, ConsulResult, bytes_of
+from kvstore.extensions.consul.response import DENIED, EMPTY, ConsulResult, bytes_of, json_body
 from kvstore.extensions.consul.rows import (
     agent_service,
     node_checks,
@@ -43,7 +44,7 @@ from kvstore.extensions.consul.rows import (
     worst,
     worst_of,
 )
-from kvstore.extensions.consul.view import topic_of
+from kvstore.extensions.consul.view import node_dependency, topic_of
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -242,10 +243,12 @@ class AgentReads:
         self._view = reader.view
         self._reader = reader
         self._authorizer = Authorizer(context)
-        self.routes = {
-            ("GET", "agent/services"): self._services,
+        self.routes: Mapping[
+            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
+        ] = {
+            ("GET", "agent/services"): partial(self._cached, self._services),
             ("GET", "agent/service/"): self._service,
-            ("GET", "agent/checks"): self._checks,
+            ("GET", "agent/checks"): partial(self._cached, self._checks),
             ("GET", "agent/health/service/id/"): self._health_by_id,
             ("GET", "agent/health/service/name/"): self._health_by_name,
         }
@@ -254,26 +257,36 @@ class AgentReads:
         name = agent_of(req, self._context)
         return self._view.node(name) or ConsulNode(name, name)
 
-    async def _services(self, req: ConsulRequest) -> ConsulResult:
+    async def _cached(
+        self, build: Callable[[ConsulRequest], Awaitable[Any]], req: ConsulRequest
+    ) -> ConsulResult:
+        """Returns a list of what is on the client's node, which is built once per change."""
         await self._reader.ready(req)
+        node, pretty = agent_of(req, self._context), req.has("pretty")
+        key = build, node, req.text("filter"), pretty, rules_of(req.permissions) or req.permissions
+
+        async def render() -> tuple[bytes, int]:
+            return (body := json_body(await build(req), pretty=pretty)), len(body)
+
+        cache = self._reader.by_node
+        return ConsulResult(body=await cache.load(key, (node_dependency(node),), render))
+
+    async def _services(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = read_filter(req.text("filter"), AGENT_SERVICES)
         found = self._reader.on_node(req, self._agent(req).name)
         datacenter = self._context.datacenter
         rows = await rows_of(
             found, lambda entry: agent_service(entry.valid_instance, datacenter), predicate
         )
-        return ConsulResult({row["ID"]: row for row in rows})
+        return {row["ID"]: row for row in rows}
 
-    async def _checks(self, req: ConsulRequest) -> ConsulResult:
-        await self._reader.ready(req)
+    async def _checks(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = read_filter(req.text("filter"), CHECKS)
         node = self._agent(req)
         rows = _own_checks(node) if is_visible(req.permissions, "node", node.name) else []
         async for entry in time_sliced(self._reader.on_node(req, node.name)):
             rows += service_checks(entry, node.name)
-        return ConsulResult(
-            {row["CheckID"]: row for row in rows if predicate is None or predicate(row)}
-        )
+        return {row["CheckID"]: row for row in rows if predicate is None or predicate(row)}
 
     # ---- single service ------------------------------------------------------------------
 

@@ -28,14 +28,15 @@ from kvstore.extensions.consul.filtering import (
     SERVICES as SERVICE_FIELDS,
 )
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
-from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, rows_of
+from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, rows_of
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_row, node_service, service_row
-from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
+from kvstore.extensions.consul.service_rows import json_item
+from kvstore.extensions.consul.view import NODES, SERVICES, node_dependency, topic_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard, wildcard_message
@@ -122,9 +123,17 @@ class CatalogEndpoints:
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
         predicate = read_filter(req.text("filter"), NODE_FIELDS)
 
-        async def build() -> Rows:
-            found = await self._reader.nodes(req)
-            return await rows_of(found, lambda node: node_row(node, self._datacenter), predicate)
+        async def build() -> SharedBody:
+            cache, pretty, parts = self._reader.by_node, req.has("pretty"), []
+            async for listed in time_sliced(await self._reader.nodes(req)):
+                if predicate is not None and not predicate(node_row(listed, self._datacenter)):
+                    continue
+                if (part := cache.get(key := (listed.name, pretty))) is None:
+                    node = self._view.node(listed.name) or listed  # it may have changed since
+                    part = json_item(node_row(node, self._datacenter), pretty=pretty)
+                    cache.put(key, part, len(part), (node_dependency(node.name),))
+                parts.append(part)
+            return await joined(parts, pretty=pretty)
 
         return await self._reader.blocking_query(
             req,

@@ -229,6 +229,8 @@ class _Parser:
 
     def _accept(self, *expected: str) -> bool:
         """Consumes the given tokens if they come next, and returns whether they did."""
+        if self._tokens[self._number].text != expected[0]:
+            return False
         tokens = self._tokens[self._number : self._number + len(expected)]
         if [token.text for token in tokens] != list(expected) or tokens[0].kind == "text":
             return False
@@ -301,6 +303,8 @@ class _Parser:
         if token.kind != "text":
             text = token.text
             while token.kind == "word" and self._accept("."):
+                if self._next.kind == "end":
+                    raise self._unexpected("a letter")
                 text += f".{self._next.text}"
                 self._number += 1
             return text

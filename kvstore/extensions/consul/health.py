@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
+from kvstore.extensions.consul.acl.access import is_service_visible, rules_of
 from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
-from kvstore.extensions.consul.lookups import ServiceReader, requested_service
+from kvstore.extensions.consul.lookups import ServiceReader, joined, requested_service
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_checks
-from kvstore.extensions.consul.view import ANY_STATE, topic_of
+from kvstore.extensions.consul.service_rows import json_item, json_items
+from kvstore.extensions.consul.view import ANY_STATE, node_dependency, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
 
 Rows = list[dict[str, Any]]
+_HEALTHY_TOO: Final = (ANY_STATE, "passing")
 
 
 class HealthEndpoints:
@@ -59,37 +63,52 @@ class HealthEndpoints:
         req.require_name("node name")
         predicate = read_filter(req.text("filter"), CHECKS)
 
-        async def build() -> Rows:
-            return _filtered(predicate, await self._of_node(req, req.name))
+        async def build() -> SharedBody:
+            is_visible = self._reader.is_node_visible(req, req.name)
+            return await self._list(req, [req.name] if is_visible else [], ANY_STATE, predicate)
 
         return await self._reader.blocking_query(
             req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
         )
 
-    async def _of_node(self, req: ConsulRequest, name: str) -> Rows:
-        """Returns all checks on a node that the client may read."""
-        node = self._view.node(name)
-        entries = self._reader.on_node(req, name)
-        if node is None or not self._reader.is_node_visible(req, name):
-            return []
-        rows = node_checks(node)
-        for entry in entries:
-            rows += service_checks(entry, name)
-        return sorted_checks(rows)
-
     async def _state(self, req: ConsulRequest) -> ConsulResult:
-        req.require_name("check state")
+        state = req.require_name("check state")
         predicate = read_filter(req.text("filter"), CHECKS)
 
-        async def build() -> Rows:
-            rows: Rows = []
-            async for node in time_sliced(await self._reader.nodes(req)):
-                found = await self._of_node(req, node.name)
-                found = [row for row in found if req.name in (ANY_STATE, row["Status"])]
-                rows += _filtered(predicate, found)
-            return rows
+        async def build() -> SharedBody:
+            nodes = await self._reader.nodes(req, only_failing=state not in _HEALTHY_TOO)
+            return await self._list(req, [each.name for each in nodes], state, predicate)
 
-        return await self._reader.blocking_query(req, topic_of("state", req.name), build)
+        return await self._reader.blocking_query(req, topic_of("state", state), build)
+
+    async def _list(
+        self, req: ConsulRequest, nodes: list[str], state: str, predicate: Predicate | None
+    ) -> SharedBody:
+        """Lists the checks on some nodes. Only the nodes that have changed are rendered."""
+        cache, pretty = self._reader.by_node, req.has("pretty")
+        query = state, req.text("filter"), pretty, rules_of(req.permissions) or req.permissions
+
+        async def render(name: str) -> tuple[bytes, int]:
+            node = self._view.node(name)
+            rows = node_checks(node) if node is not None else []
+            entries = self._view.on_node(name, only_failing=state not in _HEALTHY_TOO)
+            async for entry in time_sliced(entries):
+                if is_service_visible(req.permissions, entry.valid_instance):
+                    rows += service_checks(entry, name)
+            items = [
+                json_item(row, pretty=pretty)
+                async for row in time_sliced(sorted_checks(rows))
+                if state in (ANY_STATE, row["Status"]) and (predicate is None or predicate(row))
+            ]
+            return (text := json_items(items, pretty=pretty)), len(text)
+
+        parts = []
+        async for name in time_sliced(nodes):
+            if (part := cache.get(key := (name, query))) is None:
+                part = await cache.load(key, (node_dependency(name),), partial(render, name))
+            if part:
+                parts.append(part)
+        return await joined(parts, pretty=pretty)
 
     async def _none(self, req: ConsulRequest) -> ConsulResult:
         async def build() -> Rows:

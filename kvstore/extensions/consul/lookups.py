@@ -7,6 +7,7 @@ together, so the response is built and serialized for the first and cached for t
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -54,7 +55,7 @@ from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 T = TypeVar("T")
 Row = dict[str, Any]
 BuildValue = Callable[[], Awaitable[Any]]
-"""Builds a response value: a list, an object or None."""
+"""Builds a response value: a list, an object, None or a finished body."""
 _NON_CACHE_KEY_PARAMS: Final = frozenset(
     ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
 )
@@ -106,6 +107,8 @@ async def routable_rows(
 
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
     """Parses `?node-meta=key:value`. A key's last value applies."""
+    if not req.has("node-meta"):
+        return ()
     return tuple(dict(pair.partition(":")[::2] for pair in req.values("node-meta")).items())
 
 
@@ -114,9 +117,18 @@ def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
 
 async def serialize(value: Any, *, pretty: bool) -> SharedBody:
     """Serializes a response as JSON, yielding to the event loop between the items of a list."""
+    if isinstance(value, SharedBody):
+        return value
     if not isinstance(value, list):
         return SharedBody(json_body(value, pretty=pretty))
     items = [json_item(each, pretty=pretty) async for each in time_sliced(value)]
+    return await joined(items, pretty=pretty)
+
+
+async def joined(items: Sequence[bytes], *, pretty: bool) -> SharedBody:
+    """Returns a list of serialized items as a body."""
+    if sum(map(len, items)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
+        return SharedBody(await asyncio.to_thread(json_list, items, pretty=pretty))
     return SharedBody(json_list(items, pretty=pretty))
 
 
@@ -134,6 +146,8 @@ class ServiceReader:
         self.view = view
         self._catalog = context.registry.catalog
         self._cache: CacheSection[SharedBody] = self._catalog.responses.section("consul")
+        self.by_node: CacheSection[bytes] = self._catalog.responses.section("consul_nodes")
+        """Serialized rows that depend on one node. A change leaves those of all others valid."""
         self._renderer = ServiceRenderer(self._catalog, view, context.datacenter)
 
     # ---- lookups -------------------------------------------------------------------------
@@ -172,11 +186,11 @@ class ServiceReader:
     def node_of(self, entry: CatalogEntry) -> ConsulNode:
         return self.view.node_or_default(node_of(entry.valid_instance))
 
-    async def nodes(self, req: ConsulRequest) -> list[ConsulNode]:
+    async def nodes(self, req: ConsulRequest, *, only_failing: bool = False) -> list[ConsulNode]:
         """Returns the matching nodes that are visible to the client."""
         found = []
         node_meta = _node_meta(req)
-        async for name in time_sliced(self.view.node_names()):
+        async for name in time_sliced(self.view.node_names(only_failing=only_failing)):
             node = self.view.node(name)
             if node is None or not has_meta(node, node_meta):
                 continue

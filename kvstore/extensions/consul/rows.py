@@ -6,7 +6,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.extensions.consul.check_states import CheckState, checks_of
-from kvstore.extensions.consul.model.services import service_id_of, service_name_of, service_of
+from kvstore.extensions.consul.model.services import (
+    service_id_of,
+    service_name_of,
+    service_of,
+    tags_of,
+)
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
 from kvstore.model.instances import Instance
 from kvstore.registry.catalog import CatalogEntry
@@ -104,7 +109,7 @@ def service_checks(entry: CatalogEntry, node: str) -> list[Row]:
     service = {
         "ServiceID": service_id_of(instance),
         "ServiceName": service_name_of(instance),
-        "ServiceTags": service_of(instance)["Tags"],
+        "ServiceTags": tags_of(instance),
     }
     indexes = entry.created, entry.revision
     return sorted_checks(check_row(each, node, indexes, service) for each in checks_of(instance))

@@ -14,7 +14,7 @@ from kvstore.extensions.consul.acl.access import (
     is_instance_visible,
 )
 from kvstore.extensions.consul.filtering import Predicate
-from kvstore.extensions.consul.model.services import service_id_of, service_of
+from kvstore.extensions.consul.model.services import service_id_of, tags_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.response import bytes_of, json_text
 from kvstore.extensions.consul.rows import health_row, service_row
@@ -59,6 +59,8 @@ class _RenderedRow(NamedTuple):
     node: ConsulNode
     passing: bool
     text: bytes
+    fields: dict[str, Any] | None = None
+    """The row itself, once a filter has needed it."""
 
 
 Match = tuple[_RenderedRow, Instance]
@@ -103,18 +105,22 @@ class ServiceRenderer:
             ):
                 yield None
                 continue
-            if predicate is not None or id_ not in rows:
+            row = rows.get(id_)
+            if row is None or (predicate is not None and row.fields is None):
                 fields = build_row(entry, node, self._datacenter)
-                if predicate is not None and not predicate(fields):
-                    yield None
-                    continue
-                if id_ not in rows:
-                    rows[id_] = _render(entry, node, fields, pretty=query.pretty)
-                    rendered = True
-            yield rows[id_], instance
+                row = row or _render(entry, node, fields, pretty=query.pretty)
+                row = rows[id_] = row if predicate is None else row._replace(fields=fields)
+                rendered = True
+            yield (row, instance) if predicate is None or predicate(row.fields) else None
         # After a reload, the same revision may stand for different content.
         if rendered and self._catalog.service(query.service) is service:
-            size = sum([len(row.text) + limits.CACHED_ROW_BYTES for row in rows.values()])
+            size = sum(
+                [
+                    len(row.text) * (limits.PARSED_ROW_FACTOR if row.fields else 1)
+                    + limits.CACHED_ROW_BYTES
+                    for row in rows.values()
+                ]
+            )
             self._rows.put(key, rows, size, ())
 
     @staticmethod
@@ -165,7 +171,7 @@ def order_of(instance: Instance, node: ConsulNode) -> tuple[str, str, str]:
 
 def has_tags(instance: Instance, tags: frozenset[str]) -> bool:
     """Returns whether an instance has all of the lowercase `tags`, ignoring the case of its own."""
-    return not tags or tags <= {tag.lower() for tag in service_of(instance)["Tags"]}
+    return not tags or tags <= {tag.lower() for tag in tags_of(instance)}
 
 
 def has_meta(node: ConsulNode, required: Sequence[tuple[str, str]]) -> bool:
@@ -187,6 +193,14 @@ def json_item(value: Any, *, pretty: bool) -> bytes:
 
 def json_list(items: Sequence[bytes], *, pretty: bool) -> bytes:
     """Joins serialized items into a complete response body."""
-    if not pretty:
-        return b"[%b]" % b",".join(items)
-    return b"[\n    %b\n]\n" % b",\n    ".join(items) if items else b"[]\n"
+    if not items:
+        return b"[]\n" if pretty else b"[]"
+    parts = list(items)  # so that the body is copied only once
+    parts[0] = (b"[\n    " if pretty else b"[") + parts[0]
+    parts[-1] += b"\n]\n" if pretty else b"]"
+    return json_items(parts, pretty=pretty)
+
+
+def json_items(items: Sequence[bytes], *, pretty: bool) -> bytes:
+    """Joins serialized items into one, for `json_list`."""
+    return (b",\n    " if pretty else b",").join(items)

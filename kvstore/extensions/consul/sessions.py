@@ -29,7 +29,7 @@ from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, bytes_of
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
-from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, write
+from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values, write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
@@ -141,15 +141,15 @@ class SessionEndpoints:
 
     async def _find(self, id_: str, *, stale: bool = False) -> _SessionList:
         """Returns a session that the client is about to change, if it exists."""
-        if self._authorizer.rules is None:
-            return await self._read([(_key(id_), b"")])
-        revision, (result,) = await read_ranges(
-            self._node, [RangeRequest(key=_key(id_))], stale=stale
+        revision, (stored,) = await read_values(self._node, [_key(id_)], stale=stale)
+        permissions = self._context.authenticator.permissions()
+        hidden = permissions and not (
+            permissions.rules or permissions.readable.covers(_key(id_), b"")
         )
-        if not result.kvs or (session := Session.read(result.kvs[0].value)) is None:
+        if hidden or stored is None or (session := Session.read(stored.value)) is None:
             return _SessionList(revision, [])
         self._authorizer.require("session", session.node)
-        return _SessionList(revision, [session.to_json(result.kvs[0].mod_revision)])
+        return _SessionList(revision, [session.to_json(stored.modified)])
 
     async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
         """Returns the sessions visible to the client, optionally only those of one node."""

@@ -86,6 +86,10 @@ def _visible_checks(states: Iterable[CheckState], *service: Any) -> _Checks:
     return {each.definition.id: (each.status, each.definition, *service) for each in states}
 
 
+def _is_failing(checks: _Checks) -> bool:
+    return any(fields[0] != "passing" for fields in checks.values())
+
+
 class _VisibleInstance(NamedTuple):
     """What the indexes need to know about an instance."""
 
@@ -190,6 +194,10 @@ class ConsulView:
         """The services by label."""
         self._nodes: dict[str, _NodeIndex] = {}
         """The nodes that have services, by name."""
+        self.failing: dict[str, dict[InstanceName, None]] = {}
+        """By node, the instances with a check that is not passing."""
+        self.failing_nodes: set[str] = set()
+        """The nodes with such a check of their own."""
         self.timed: dict[InstanceName, None] = {}
         """Instances with a TTL check or a deregistration timeout, for `check_expiry`."""
         self.agent_managed: dict[InstanceName, None] = {}
@@ -239,8 +247,10 @@ class ConsulView:
         service = self._services.get(label)
         return list(service.names) if service is not None else []
 
-    def node_names(self) -> list[str]:
+    def node_names(self, *, only_failing: bool = False) -> list[str]:
         """Returns the names of all nodes that have a service or a stored record."""
+        if only_failing:
+            return sorted(sorted(self.failing.keys() | self.failing_nodes), key=str.lower)
         return sorted(sorted(self._nodes.keys() | self.keys.nodes.keys()), key=str.lower)
 
     def node(self, name: str) -> ConsulNode | None:
@@ -264,9 +274,10 @@ class ConsulView:
     def _derived_addresses(self, nodes: Iterable[str]) -> dict[str, str | None]:
         return {each: self._derived_address(each) for each in nodes if each not in self.keys.nodes}
 
-    def on_node(self, name: str) -> list[CatalogEntry]:
+    def on_node(self, name: str, *, only_failing: bool = False) -> list[CatalogEntry]:
         """Returns the services of a node."""
-        entries = map(self._entry, self._nodes.get(name, _NONE).names())
+        names = self.failing.get(name, ()) if only_failing else self._nodes.get(name, _NONE).names()
+        entries = map(self._entry, names)
         return [entry for entry in entries if entry is not None]
 
     def find(self, node: str, service_id: str) -> CatalogEntry | None:
@@ -366,6 +377,7 @@ class ConsulView:
         else:
             self.timed.pop(name, None)
         self._update_agent_managed(name, now)
+        self._update_failing(name, before, after)
         if self._responses.size:
             self._invalidate_instance(name, nodes, derived)
             if SERVICES in topics:
@@ -444,6 +456,16 @@ class ConsulView:
                 return set(_NODE_TOPICS)
         return set()
 
+    def _update_failing(
+        self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
+    ) -> None:
+        if before is not None and _is_failing(before.checks):
+            del self.failing[before.node][name]
+            if not self.failing[before.node]:
+                del self.failing[before.node]
+        if after is not None and _is_failing(after.checks):
+            self.failing.setdefault(after.node, {})[name] = None
+
     def _update_agent_managed(self, name: InstanceName, instance: Instance | None) -> None:
         if instance is None or not is_agent_managed(instance):
             self.agent_managed.pop(name, None)
@@ -479,6 +501,10 @@ class ConsulView:
             topics |= {topic_of("checks", service) for service in services}
             topics |= {topic_of("state", status) for status in (ANY_STATE, *STATUSES)}
         then, now = _visible_checks(before.check_states()), _visible_checks(after.check_states())
+        if _is_failing(now):
+            self.failing_nodes.add(name)
+        else:
+            self.failing_nodes.discard(name)
         if then != now:
             topics |= {topic_of("health", service) for service in services}
             topics |= _states(then, now)
