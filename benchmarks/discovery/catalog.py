@@ -24,16 +24,19 @@ def name_of(service: int) -> str:
     return f"service-{service}"
 
 
-def call(port: int, method: str, path: str, body: object = None) -> tuple[Any, int]:
+def call(
+    port: int, method: str, path: str, body: object = None, token: str = ""
+) -> tuple[Any, int]:
     """Returns the JSON response and its X-Consul-Index. Raises InvalidRunError."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
-        connection.request(method, path, None if body is None else json.dumps(body).encode())
+        content = None if body is None else json.dumps(body).encode()
+        connection.request(method, path, content, {"X-Consul-Token": token} if token else {})
         response = connection.getresponse()
         data = response.read()
         if response.status != 200:
             raise InvalidRunError(f"{method} {path} returned {response.status}: {data[:200]!r}")
-        return json.loads(data), int(response.getheader("X-Consul-Index", "0"))
+        return json.loads(data or b"null"), int(response.getheader("X-Consul-Index", "0"))
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise InvalidRunError(f"{method} {path} failed: {error!r}") from None
     finally:
@@ -41,10 +44,12 @@ def call(port: int, method: str, path: str, body: object = None) -> tuple[Any, i
 
 
 class Catalog:
-    """Services in a Consul API, on as many nodes. Each instance has tags and a passing check."""
+    """Services in a Consul API, by default on as many nodes. Instances have tags and a check."""
 
-    def __init__(self, services: int) -> None:
+    def __init__(self, services: int, nodes: int = 0, token: str = "") -> None:
         self.services = services
+        self.nodes = nodes or services
+        self.token = token
         self.changes = 0
         """How many changes the churn has started, over all runs."""
         self._moves = [0] * services
@@ -63,11 +68,11 @@ class Catalog:
         self.register(port, service, 0)
 
     def register(self, port: int, service: int, instance: int) -> None:
-        call(port, "PUT", "/v1/catalog/register", self.registration(service, instance))
+        call(port, "PUT", "/v1/catalog/register", self.registration(service, instance), self.token)
 
     def registration(self, service: int, instance: int) -> dict[str, Any]:
         """Returns the body of `PUT /v1/catalog/register` for one instance."""
-        node = (service * INSTANCES + instance) % self.services
+        node = (service * INSTANCES + instance) % self.nodes
         service_id = f"{name_of(service)}-{instance}"
         return {
             "Node": f"node-{node}",
@@ -107,7 +112,7 @@ class Catalog:
             ]
         for some in (list(nodes.values()), operations):
             for batch in _batches(some):
-                call(port, "PUT", "/v1/txn", batch)
+                call(port, "PUT", "/v1/txn", batch, self.token)
 
 
 class EtcdCatalog(Catalog):

@@ -149,10 +149,11 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
 
 
 @contextlib.contextmanager
-def consul(directory: Path, services: int) -> Iterator[Sequence[Contender]]:
+def consul(directory: Path, services: int, token: str = "") -> Iterator[Sequence[Contender]]:
     """Runs three Consul servers with persistent Raft, and returns them without and with caching.
 
     The agent cache is a request parameter for HTTP, but a setting for DNS. The last server has it.
+    With a management `token`, ACLs are enabled.
     """
     names = ("http", "dns", "server", "serf_lan")
     ports = [dict(zip(names, free_ports(4), strict=True)) for _ in range(3)]
@@ -182,12 +183,16 @@ def consul(directory: Path, services: int) -> Iterator[Sequence[Contender]]:
                     "enable_additional_node_meta_txt": False,
                 },
             }
+            if token:
+                tokens = {"master": token, "agent": token}
+                settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}
+                settings["primary_datacenter"] = "dc1"
             (home / "consul.json").write_text(json.dumps(settings))
             command = [CONSUL.path(), "agent", "-config-file=consul.json"]
             pids.append(stack.enter_context(_process(command, home)))
         path = "/v1/health/service/consul?passing"
         _eventually(
-            lambda: all(len(call(own["http"], "GET", path)[0]) == 3 for own in ports),
+            lambda: all(len(call(own["http"], "GET", path, token=token)[0]) == 3 for own in ports),
             "three healthy Consul servers",
         )
         address, _ = call(ports[0]["http"], "GET", "/v1/status/leader")

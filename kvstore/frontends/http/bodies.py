@@ -23,6 +23,7 @@ from kvstore.base.request_budget import (
     read_timeout_s,
 )
 from kvstore.errors import Code, EtcdError
+from kvstore.frontends.http.request_head import BadRequestError
 
 T = TypeVar("T")
 _BODY: Final = web.RequestKey("body", bytes)
@@ -44,6 +45,7 @@ _VALUE_DELIMITERS: Final = (b",", b":", b"[", b"{")
 _ENCODINGS: Final = ("gzip", "x-gzip", "deflate")
 
 _READ_ERRORS: Final = (
+    BadRequestError,
     ClientPayloadError,
     ConnectionError,
     HttpProcessingError,

@@ -243,7 +243,6 @@ class HttpConnection(asyncio.Protocol):
                 for hook in request.app.on_response_prepare:
                     await hook(public, response)
             is_reusable = self._finish(request, response)
-            del response
             if request.content.left or not request.content.is_eof():
                 is_reusable &= await self._drain(request)
         except Exception:

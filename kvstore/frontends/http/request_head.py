@@ -28,7 +28,7 @@ _PER_REQUEST: Final = re.compile(
 _SALT: Final = secrets.token_bytes(16)
 
 
-class BadRequestError(ConnectionError):
+class BadRequestError(Exception):
     """The client has sent malformed HTTP, so the connection cannot be used any further."""
 
 

@@ -23,8 +23,6 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from aiohttp import web
-
 from kvstore.agent.commands.common import detect_local_address
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
@@ -41,6 +39,7 @@ from kvstore.extensions.consul.local_agent.state import LocalState, state_of_con
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
 from kvstore.frontends.http.cross_origin import host_check
+from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
@@ -148,7 +147,7 @@ class LocalAgent:
         )
         stack.push_async_callback(self._leave)
         hosts = _items(options["host_whitelist"])
-        app = web.Application(middlewares=[host_check(hosts)] if hosts else [])
+        app = new_application(middlewares=[host_check(hosts)] if hosts else [])
         api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
         app.router.add_route("*", "/{path:.*}", api.handle)
         server = HttpServer(app, "consul")

@@ -1,0 +1,215 @@
+"""Compares the common requests of Consul's clients with Consul, and prints the worst rows first.
+
+Each row runs at two catalog sizes, with and without an ACL token, which takes about half an hour.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import itertools
+import json
+import sys
+import time
+import uuid
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.comparison.processes import InvalidRunError, cpu_s
+from benchmarks.comparison.results import Result, Run
+from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.discovery import contenders
+from benchmarks.discovery.catalog import INSTANCES, Catalog, call
+from benchmarks.discovery.contenders import CONSUL, Contender
+from benchmarks.discovery.tools import wrk
+from benchmarks.sides import version_of
+from tests.support.command import kvstore
+
+
+class Row(NamedTuple):
+    """A request. See `discovery/template.lua` for `$i` and `$n`; `$s` is a session."""
+
+    name: str
+    path: str
+    body: object = None
+    method: str = ""
+    after_change: bool = False
+    """Whether to time single requests, each after a change to the catalog."""
+
+
+_NODE = {"Node": "node-$i", "Address": "172.16.0.1", "SkipNodeUpdate": True}
+_TXN = [{"KV": {"Verb": "set", "Key": f"txn/$n/{each}", "Value": "dg=="}} for each in range(3)]
+ROWS = (
+    Row("kv-get", "kv/config/$i/0"),
+    Row("kv-get-uncached", "kv/config/$i/0?n=$n"),
+    Row("kv-recurse", "kv/config/$i/?recurse"),
+    Row("kv-recurse-uncached", "kv/config/$i/?recurse&n=$n"),
+    Row("kv-keys-uncached", "kv/config/?keys&separator=/&n=$n"),
+    Row("health", "health/service/service-$i?passing"),
+    Row("health-consistent", "health/service/service-$i?passing&consistent"),
+    Row("health-filter", "health/service/service-$i?filter=Service.Meta.zone!%3Dz$n"),
+    Row("health-checks", "health/checks/service-$i"),
+    Row("health-node", "health/node/node-$i"),
+    Row("catalog-service", "catalog/service/service-$i"),
+    Row("catalog-node", "catalog/node/node-$i"),
+    Row("query", "query/query-0/execute"),
+    Row("agent-self", "agent/self"),
+    Row("agent-services", "agent/services"),
+    Row("leader", "status/leader"),
+    Row("session-info", "session/info/$s"),
+    Row("state-critical", "health/state/critical", after_change=True),
+    Row("state-any", "health/state/any", after_change=True),
+    Row("catalog-nodes", "catalog/nodes", after_change=True),
+    Row("catalog-services", "catalog/services", after_change=True),
+    Row("session-renew", "session/renew/$s", method="PUT"),
+    Row("check-pass", "agent/check/pass/service:local-0", method="PUT"),
+    Row("kv-put", "kv/data/$i", "$n"),
+    Row("kv-cas", "kv/cas/$n?cas=0", "v"),
+    Row("kv-acquire", "kv/lock/$n?acquire=$s", "v"),
+    Row("txn", "txn", _TXN),
+    Row("session-create", "session/create", {"TTL": "24h"}),
+    Row("register", "catalog/register", {**_NODE, "Service": {"Service": "new-$i", "ID": "n$n"}}),
+    Row("agent-register", "agent/service/register", {"Name": "own-$i", "Meta": {"n": "$n"}}),
+)
+_RESOURCES = ("agent", "key", "node", "query", "service", "session")
+_RULES = "".join(f'{each}_prefix "" {{ policy = "write" }}\n' for each in _RESOURCES)
+_NUMBERS = itertools.count(10**7, 10**7)
+
+
+@dataclass
+class Target:
+    """A loaded cluster, and the server that gets the requests."""
+
+    name: str
+    pids: Sequence[int]
+    port: int
+    catalog: Catalog
+    session: str = ""
+
+    def load(self) -> None:
+        put = partial(call, self.port, "PUT", token=self.catalog.token)
+        self.catalog.load(self.port)
+        value = base64.b64encode(bytes(100)).decode()
+        for group in range(self.catalog.nodes):
+            keys = (f"config/{group}/{each}" for each in range(10))
+            put("/v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key in keys])
+        for each in range(5):
+            put("/v1/agent/service/register", {"Name": f"local-{each}", "Check": {"TTL": "24h"}})
+            query = {"Name": f"query-{each}", "Service": {"Service": f"service-{each}"}}
+            call(self.port, "POST", "/v1/query", query, self.catalog.token)
+        self.session = put("/v1/session/create", {"TTL": "24h"})[0]["ID"]
+
+    def rate(self, row: Row, seconds: int) -> Run:
+        body = "" if row.body is None else json.dumps(row.body)
+        path = "/v1/" + row.path.replace("$s", self.session)
+        request = row.method or ("PUT" if body else "GET"), path, body, self.catalog.token
+        before = cpu_s(self.pids)
+        arguments = *request, self.catalog.nodes, next(_NUMBERS)
+        found = wrk(self.port, "template.lua", arguments, 32, seconds)
+        cpu_us = (cpu_s(self.pids) - before) * 1e6 / found.count
+        return Run(found.rate, cpu_us, found.p99_ms, found.response_bytes)
+
+    def after_change(self, row: Row, _seconds: int) -> Run:
+        """Returns the median of five requests. `p99_ms` is the longest wait of another request
+        during the one before them, which in the first round finds nothing cached."""
+
+        def timed() -> tuple[float, float]:
+            body = self.catalog.registration(0, 0)
+            body["NodeMeta"] = body["Service"]["Meta"] = {"change": str(next(_NUMBERS))}
+            call(self.port, "PUT", "/v1/catalog/register", body, self.catalog.token)
+            before = cpu_s(self.pids)
+            return self._time_ms(row.path), (cpu_s(self.pids) - before) * 1e6
+
+        with ThreadPoolExecutor() as pool:
+            first, longest_ms = pool.submit(timed), 0.0
+            while not first.done():
+                longest_ms = max(longest_ms, self._time_ms("status/leader"))
+                time.sleep(0.002)
+            first.result()
+        times, cpu = zip(*(timed() for _ in range(5)), strict=True)
+        return Run(median(times), median(cpu), longest_ms)
+
+    def _time_ms(self, path: str) -> float:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, 60)) as client:
+            client.connect()
+            started = time.perf_counter()
+            client.request("GET", f"/v1/{path}", headers={"X-Consul-Token": self.catalog.token})
+            response = client.getresponse()
+            if not response.read() or response.status != 200:
+                raise InvalidRunError(f"GET {path} returned {response.status}")
+            return (time.perf_counter() - started) * 1000
+
+
+@contextlib.contextmanager
+def _started(
+    session: Session, name: str, scratch: Path, acl: bool
+) -> Iterator[tuple[Contender, str]]:
+    """Runs three servers, and yields them with a management token or ""."""
+    token = str(uuid.uuid4()) if acl else ""
+    if name == "consul":
+        with contenders.consul(scratch, 0, token) as running:
+            yield running[0], token
+        return
+    cluster = session.members(name, scratch)
+    with contenders.kvstore(name, cluster, 0) as running:
+        if acl:
+            command = partial(kvstore, f"--endpoints={cluster.endpoints}")
+            command("user", "add", f"root:{token}")
+            command("auth", "enable")
+            token = command(f"--user=root:{token}", "user", "token", "create", "root").strip()
+        yield running[0], token
+
+
+def _measure(session: Session, instances: int, acl: bool) -> None:
+    with session.scratch() as scratch, contextlib.ExitStack() as stack:
+        targets = []
+        for name in (*session.builds, *([] if session.alone else ["consul"])):
+            servers, token = stack.enter_context(_started(session, name, scratch, acl))
+            port = servers.http_port if session.options.follower else servers.write_port
+            if acl:
+                call(port, "PUT", "/v1/acl/policy", {"Name": "p", "Rules": _RULES}, token)
+                created, _ = call(
+                    port, "PUT", "/v1/acl/token", {"Policies": [{"Name": "p"}]}, token
+                )
+                token = created["SecretID"]
+            catalog = Catalog(instances // INSTANCES, max(1, instances // 20), token)
+            targets.append(Target(name, servers.pids, port, catalog))
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Target.load, targets))
+        title = f"{instances:,} instances{', ACL token' if acl else ''}"
+        for row in (each for each in ROWS if each.name in session.rows):
+            run_once = Target.after_change if row.after_change else Target.rate
+            runs = {each.name: partial(run_once, each, row, session.seconds) for each in targets}
+            result = Result(row.name, title, *(("", "ms") if row.after_change else ("wrk", "/s")))
+            session.measure(result, runs, [pid for each in targets for pid in each.pids])
+
+
+def run(session: Session) -> None:
+    if not session.alone:
+        session.document.versions["consul"] = ".".join(map(str, version_of(CONSUL.banner())))
+    for instances, acl in itertools.product(session.options.instances, session.options.acl):
+        _measure(session, instances, acl == "on")
+    ranked = [
+        (median(ratios), result.name, result.title, build)
+        for result in session.document.results
+        for build in session.builds
+        if (ratios := result.ratios(build, "consul"))
+    ]
+    for ratio, name, title, build in sorted(ranked):
+        print(f"{ratio:7.2f} x Consul  {name:20} {title}, {build}")
+
+
+if __name__ == "__main__":
+    _parser = parser_of("consul_requests", __doc__, [row.name for row in ROWS], seconds=1)
+    _parser.add_argument("--instances", type=int, nargs="+", default=(5000, 50_000))
+    _parser.add_argument("--acl", choices=("off", "on"), nargs="+", default=("off", "on"))
+    _parser.add_argument(
+        "--follower", action="store_true", help="send to a follower, not the leader"
+    )
+    sys.exit(main("consul_requests", _parser.parse_args(), run))
