@@ -9,8 +9,8 @@ from typing import Final
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
-from kvstore.extensions.consul.kv_operations import InvalidOperationError, KvOperation
-from kvstore.extensions.consul.kv_store import DeniedError, KeyStore
+from kvstore.extensions.consul.kv_operations import DeniedError, InvalidOperationError, KvOperation
+from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import ConsulEntry, key_text
 from kvstore.extensions.consul.request import ConsulRequest

@@ -28,6 +28,10 @@ class InvalidOperationError(PreconditionError):
     """An operation is invalid, so retrying it cannot succeed."""
 
 
+class DeniedError(InvalidOperationError):
+    """The client lacks permission for the operation."""
+
+
 class KvOperation(NamedTuple):
     """A KV operation in a transaction."""
 

@@ -27,7 +27,7 @@ from kvstore.extensions.consul.acl.access import (
 from kvstore.extensions.consul.kv_operations import (
     READING,
     TREES,
-    InvalidOperationError,
+    DeniedError,
     KvOperation,
     KvOutcome,
     PendingKeys,
@@ -81,10 +81,6 @@ _READ_BUDGET_EXCEEDED: Final = EtcdError(
     "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
     "one at a time",
 )
-
-
-class DeniedError(InvalidOperationError):
-    """The client lacks permission for the operation."""
 
 
 class ReadResult(NamedTuple):

@@ -25,11 +25,12 @@ from kvstore.extensions.consul.catalog_operations import (
 )
 from kvstore.extensions.consul.kv_operations import (
     READING,
+    DeniedError,
     InvalidOperationError,
     KvOperation,
     PreconditionError,
 )
-from kvstore.extensions.consul.kv_store import DeniedError, KeyStore
+from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, bytes_of, to_api_error

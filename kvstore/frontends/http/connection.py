@@ -11,13 +11,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextvars import Context
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from kvstore.frontends.http.fast_path import Exchange, FastPath
-from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.flow_control import Buffer, FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
 from kvstore.frontends.http.messages import Channel, Request, send
 from kvstore.frontends.http.replays import Replay, ReplayKey
@@ -83,7 +83,7 @@ class HttpConnection(asyncio.Protocol):
         self._idle_since = self._loop.time()
         self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
 
-    def connection_lost(self, exc: Exception | None) -> None:
+    def connection_lost(self, exc: Any) -> None:
         self._closed = self._channel.ended = True
         self._site.connections.discard(self)
         self._unpark()
@@ -95,9 +95,9 @@ class HttpConnection(asyncio.Protocol):
         if self._websocket is not None:
             self._websocket.connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: Buffer) -> None:
         if self._websocket is not None:
-            self._websocket.data_received(data)
+            self._websocket.data_received(bytes(data))
         elif not self._closed:
             self._channel.feed(data)
             self._serve_input()

@@ -14,7 +14,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeAlias
-from weakref import WeakSet
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
@@ -84,7 +83,9 @@ class FastPath:
         """The number of responses sent without a handler."""
         _open.add(self)
 
-    def record(self, exchange: Exchange, head: bytes, body: bytes, header_bytes: int) -> None:
+    def record(
+        self, exchange: Exchange, head: bytes, body: bytes | bytearray, header_bytes: int
+    ) -> None:
         """Records a response if it was offered. `head` is empty if it must not be repeated."""
         replay = None
         if head and exchange.is_current and exchange.is_authorized and not self.closed:
@@ -107,7 +108,7 @@ class FastPath:
         self.waits.close()
 
 
-_open: Final[WeakSet[FastPath]] = WeakSet()
+_open: Final[set[FastPath]] = set()
 
 
 def served_by_port() -> Counter[str]:

@@ -22,7 +22,7 @@ from multidict import MultiDict
 from yarl import URL
 
 from kvstore.frontends.http.fast_path import Exchange
-from kvstore.frontends.http.flow_control import SMALL_BYTES, FlowControl
+from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
 from kvstore.frontends.http.request_head import (
     CHUNKED,
     HEAD_BYTES_MAX,
@@ -61,7 +61,7 @@ class Channel:
         self.writable: asyncio.Event | None = None
         """Exists while the client is not reading."""
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: Buffer) -> None:
         """Adds input, and wakes a handler that waits for it."""
         self.input += data
         if len(self.input) > HEAD_BYTES_MAX and not (self._is_full or self.ended):
@@ -239,7 +239,7 @@ class Request:
         self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
         return text.encode("utf-8", "surrogateescape")
 
-    async def write_chunk(self, data: bytes) -> None:
+    async def write_chunk(self, data: bytes | bytearray) -> None:
         """Writes part of a streamed response, and waits while the client is not reading."""
         if self.transport.is_closing():
             raise ConnectionResetError("the client has disconnected")

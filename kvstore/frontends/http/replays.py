@@ -34,7 +34,7 @@ class Replay:
     """A recorded response, and the conditions under which it may be sent again."""
 
     head: bytes
-    body: bytes
+    body: bytes | bytearray
     is_authorized: Check
     is_current: Check
     barrier: Barrier | None
