@@ -7,7 +7,7 @@ The kvstore version is in a separate field.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
@@ -92,13 +92,18 @@ class ClusterEndpoints:
         }
 
     async def _leader(self, _req: ConsulRequest) -> ConsulResult:
-        leaders = [
-            each for each in await servers_of(self._context) if each.id == self._node.leader_id
-        ]
-        return ConsulResult(leaders[0].address if leaders else "")
+        is_current, leader_id = self._is_unchanged(), self._node.leader_id
+        leaders = [each for each in await servers_of(self._context) if each.id == leader_id]
+        return ConsulResult(leaders[0].address if leaders else "", is_current=is_current)
 
     async def _peers(self, _req: ConsulRequest) -> ConsulResult:
-        return ConsulResult([each.address for each in await servers_of(self._context)])
+        is_current = self._is_unchanged()
+        peers = [each.address for each in await servers_of(self._context)]
+        return ConsulResult(peers, is_current=is_current)
+
+    def _is_unchanged(self) -> Callable[[], bool]:
+        node, leader_id, members = self._node, self._node.leader_id, self._node.machine.members
+        return lambda: node.leader_id == leader_id and node.machine.members is members
 
     async def _version(self, _req: ConsulRequest) -> ConsulResult:
         return ConsulResult(

@@ -14,7 +14,7 @@ from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import ConsulEntry, key_text
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult, bytes_of
+from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, json_body
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -79,16 +79,21 @@ class KvEndpoints:
             revision, entries, _ = await self._store.tree(prefix, take, stale=req.has("stale"))
             if not entries:
                 return revision, _MISSING
+            if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:
+                body = json_body([each.to_json() for each in entries], pretty=req.has("pretty"))
+                return revision, ConsulResult(body=SharedBody(body))
             rows = [entry.to_json() async for entry in time_sliced(entries)]
             return revision, ConsulResult(body=await serialize(rows, pretty=req.has("pretty")))
 
     async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
+        separator = bytes_of(req.text("separator") or req.text("seperator"))
         with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.names(prefix, take, stale=req.has("stale"))
+            revision, entries, _ = await self._store.names(
+                prefix, take, stale=req.has("stale"), separator=separator
+            )
             if not entries and prefix:
                 return revision, _MISSING
-            separator = req.text("separator") or req.text("seperator")
-            names = _common_prefixes(entries, prefix, bytes_of(separator))
+            names = _common_prefixes(entries, prefix, separator)
             return revision, ConsulResult(
                 body=await serialize(list(names), pretty=req.has("pretty"))
             )

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
@@ -23,6 +24,7 @@ from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import (
     Authorizer,
+    is_record_visible,
 )
 from kvstore.extensions.consul.kv_operations import (
     READING,
@@ -55,7 +57,6 @@ from kvstore.extensions.consul.storage import (
     peek_values,
     read_ranges,
     read_values,
-    readable,
     stored_value,
     unchanged_since,
     write,
@@ -72,6 +73,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.write_path import ConflictError
+from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.auth.acl import Access
 
 ChargeBytes = Callable[[int], None]
@@ -149,11 +151,16 @@ class KeyStore:
             if writing:
                 users.permit_writing(PRINCIPAL.get(), start, end)
 
+    def _may_read(self) -> Callable[[bytes], bool]:
+        """Returns a test of the client's current permission to read a store key."""
+        permissions, cut = self._authenticator.permissions(), len(self._prefix)
+        if permissions is None:
+            return bool  # no key is empty
+        return lambda key: is_record_visible(permissions, "key", key[cut:], key)
+
     def _readable(self, kvs: Sequence[Any]) -> Sequence[Any]:
-        if (rules := self._authorizer.rules) is None:
-            return readable(self._authenticator.permissions(), kvs)
-        cut = len(self._prefix)
-        return [kv for kv in kvs if rules.allows("key", kv.key[cut:], Access.READ)]
+        may_read = self._may_read()
+        return [kv for kv in kvs if may_read(kv.key)]
 
     @contextmanager
     def read_budget(self) -> Iterator[ChargeBytes]:
@@ -189,18 +196,39 @@ class KeyStore:
 
     async def tree(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
         """Returns the entries with a prefix that the client may read, sorted by key."""
-        revision, found = await self._tree(prefix, charge, stale=stale)
+        job = partial(_small_tree, _parts(self._prefix, prefix))
+        revision, bodies = await self._node.read_async(job, linearizable=not stale)
+        if bodies is None:
+            _, found = await self._tree(prefix, charge, revision=revision)
+        else:
+            charge(sum(map(len, bodies)))
+            values, notes, locks = (RangeResponse.FromString(each).kvs for each in bodies)
+            others, found = {kv.key: stored_value(kv) for kv in (*notes, *locks)}, {}
+            for kv in self._readable(values):
+                key = kv.key[len(self._prefix) :]
+                note, lock = others.get(NOTES + key), others.get(LOCKS + key)
+                found[key] = assemble_entry(key, stored_value(kv), note, lock)
         return ReadResult(
             revision, [each.entry for each in found.values() if each.entry is not None]
         )
 
-    async def names(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
-        """Returns the same keys as `tree`, without values, flags or locks."""
+    async def names(
+        self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False, separator: bytes = b""
+    ) -> ReadResult:
+        """Returns the same keys as `tree`, without values, flags or locks. Of those that are equal
+        up to a `separator`, it may return only the first."""
         revision = 0
         entries: list[ConsulEntry] = []
         cut = len(self._prefix)
         start = self._prefix + prefix
-        async for at, kvs in self._pages(start, charge, stale=stale, keys_only=True):
+        if not stale:
+            await self._node.linearize()
+        if separator:
+            job = partial(_first_keys, start, separator, self._may_read())
+            revision, keys = await self._node.read_async(job, linearizable=False)
+            if keys is not None:
+                return ReadResult(revision, [ConsulEntry(each[cut:]) for each in keys])
+        async for at, kvs in self._pages(start, charge, stale=True, keys_only=True):
             revision = at
             entries += [ConsulEntry(kv.key[cut:]) for kv in self._readable(kvs)]
         return ReadResult(revision, entries)
@@ -395,6 +423,44 @@ class KeyStore:
 
 def _parts(prefix: bytes, key: bytes) -> list[bytes]:
     return [prefix + key, NOTES + key, LOCKS + key]
+
+
+def _small_tree(prefixes: Sequence[bytes], view: StateView) -> Job[tuple[int, list[bytes] | None]]:
+    """Reads the keys under each prefix, unless there are too many for one page."""
+    bodies = []
+    for each in prefixes:
+        request = RangeRequest(
+            key=each, range_end=prefix_end(each), limit=limits.INLINE_READ_KEYS_MAX
+        )
+        result = yield from view.range(request)
+        if result.more:
+            return view.revision, None
+        bodies.append(result.body)
+    return view.revision, bodies
+
+
+def _first_keys(
+    prefix: bytes, separator: bytes, may_read: Callable[[bytes], bool], view: StateView
+) -> Job[tuple[int, list[bytes] | None]]:
+    """Lists the readable keys under a prefix, and skips the rest of each folder after its first.
+    Gives up if that would pin the view for long."""
+    keys: list[bytes] = []
+    start, stop, count, visited = prefix, prefix_end(prefix), 1, 0
+    while visited < limits.LISTED_KEYS_MAX:
+        listing = yield from view.list_level((start, stop), 0, b"", count)
+        if not listing.keys:
+            return view.revision, keys
+        count = min(2 * count, limits.INLINE_READ_KEYS_MAX)
+        for key, _ in listing.keys:
+            start, visited = key + b"\0", visited + 1
+            if not visited % limits.INDEXED_PER_ITERATION:
+                yield
+            if may_read(key):
+                keys.append(key)
+                if (end := key.find(separator, len(prefix))) >= 0:
+                    start, count = prefix_end(key[: end + len(separator)]), 1
+                    break
+    return view.revision, None
 
 
 def _versions(values: Sequence[StoredValue | None]) -> list[int]:

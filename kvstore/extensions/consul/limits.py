@@ -69,6 +69,8 @@ VALUE_BYTES_MAX: Final = 512 * 1024
 TXN_OPERATIONS_MAX: Final = 128
 INLINE_READ_KEYS_MAX: Final = 32
 """More keys than this are read in time slices."""
+LISTED_KEYS_MAX: Final = 20_000
+"""A listing that visits more keys is read in pages instead, without skipping folders."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
 PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024

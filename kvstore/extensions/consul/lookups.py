@@ -92,19 +92,6 @@ async def rows_of(
     return rows
 
 
-async def routable_rows(
-    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], predicate: Predicate
-) -> list[Row]:
-    """Like `rows_of` for a predicate that requires health; also omits instances on standby."""
-    healthy = []
-    async for each in time_sliced(found):
-        built = row(each)
-        if predicate(built):
-            healthy.append((each[0].valid_instance, built))
-    rule = standby_rule([instance for instance, _ in healthy])
-    return [built for instance, built in healthy if not rule.excludes(instance)]
-
-
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
     """Parses `?node-meta=key:value`. A key's last value applies."""
     if not req.has("node-meta"):
@@ -174,6 +161,21 @@ class ServiceReader:
                 chosen.append((order_of(entry.instance, node), (entry, node)))
         chosen.sort(key=itemgetter(0))
         return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)
+
+    async def routable(
+        self, req: ConsulRequest, service: ServiceName, predicate: Predicate
+    ) -> list[Row]:
+        """Returns the matching health rows, without instances on standby. Do not modify them."""
+        rules = rules_of(req.permissions)
+        if not (rules or may_read(req.permissions, service)):
+            return []
+        query = ServiceQuery(
+            "health", service, frozenset(), _node_meta(req), "", False, "", False, rules
+        )
+        matches = self._renderer.matches(query, predicate)
+        found = [each async for each in time_sliced(matches) if each is not None]
+        rule = standby_rule([instance for _, instance in found])
+        return [row.fields for row, instance in found if row.fields and not rule.excludes(instance)]
 
     def near_first(self, req: ConsulRequest, items: list[T], node: Callable[[T], str]) -> list[T]:
         """Moves the items on the `?near` node to the front."""

@@ -21,7 +21,7 @@ from kvstore.extensions.consul.acl.access import (
 )
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.lookups import ServiceReader, routable_rows
+from kvstore.extensions.consul.lookups import ServiceReader
 from kvstore.extensions.consul.model import prepared_queries as model
 from kvstore.extensions.consul.model.keys import SESSIONS, lease_of
 from kvstore.extensions.consul.model.prepared_queries import (
@@ -38,12 +38,12 @@ from kvstore.extensions.consul.model.prepared_queries import (
 )
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import DENIED, ConsulResult, bytes_of
-from kvstore.extensions.consul.rows import health_row
-from kvstore.extensions.consul.storage import read_ranges, readable, unchanged_since, write
+from kvstore.extensions.consul.storage import read_ranges, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
@@ -66,6 +66,8 @@ class QueryEndpoints:
         self._authorizer = Authorizer(context)
         self._datacenter = context.datacenter
         self._reader = reader
+        self._parsed: tuple[int, dict[tuple[bytes, int], Query | None]] = 0, {}
+        """A revision, and its queries by key and modify revision."""
         self.routes = {
             ("POST", "query"): self.create,
             ("GET", "query"): self.all,
@@ -143,19 +145,23 @@ class QueryEndpoints:
 
     async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
         """Returns all queries, or with `only_readable` those whose keys a user may read."""
-        range_request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
-        revision, (result,) = await read_ranges(self._node, [range_request])
-        only_readable &= self._authorizer.rules is None
-        found = (
-            readable(self._authenticator.permissions(), result.kvs) if only_readable else result.kvs
-        )
-        queries = []
-        for kv in found:
-            query = stored_query(kv.value)
-            if query is not None:
-                indexes = {"CreateIndex": kv.create_revision, "ModifyIndex": kv.mod_revision}
-                queries.append({**query, **indexes})
-        return revision, queries
+        await self._node.linearize()
+        revision, parsed = self._parsed
+        if revision != self._node.revision:
+            request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
+            revision, (result,) = await read_ranges(self._node, [request], stale=True)
+            parsed = {
+                (kv.key, kv.mod_revision): parsed.get((kv.key, kv.mod_revision)) or _parse(kv)
+                async for kv in time_sliced(result.kvs)
+            }
+            self._parsed = revision, parsed
+        user = self._authenticator.permissions() if only_readable else None
+        keys = None if user is None or user.rules else user.readable
+        return revision, [
+            each
+            for (key, _), each in parsed.items()
+            if each and (not keys or keys.covers(key, b""))
+        ]
 
     async def _require(self, id_: str) -> tuple[int, Query]:
         _check_id(id_)
@@ -217,12 +223,7 @@ class QueryEndpoints:
             return self._result(query, [], self._datacenter, 0)
         selector = QuerySelector(definition)
         service = ServiceName(DEFAULT_NAMESPACE, label_of(definition["Service"]))
-        found = await self._reader.of_service(req, service)
-        rows = await routable_rows(
-            found,
-            lambda each: health_row(*each, self._datacenter),
-            lambda row: _matches(row, selector),
-        )
+        rows = await self._reader.routable(req, service, lambda row: _matches(row, selector))
         datacenter, failovers = self._datacenter, 0
         if not rows:
             datacenters = self._context.parts.get(Datacenters)
@@ -260,6 +261,11 @@ class QueryEndpoints:
             "PeerName": "",
             "Failovers": failovers,
         }
+
+
+def _parse(kv: Any) -> Query | None:
+    query = stored_query(kv.value)
+    return query and {**query, "CreateIndex": kv.create_revision, "ModifyIndex": kv.mod_revision}
 
 
 async def _remote_rows(

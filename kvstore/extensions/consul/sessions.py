@@ -8,6 +8,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.audit_notes import note_kind
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import (
@@ -38,6 +39,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
+_NODES_BYTES_MAX: Final = 4 * 1024 * 1024
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000
 """A lock delay below this value is in seconds; any other is in nanoseconds."""
@@ -60,6 +62,10 @@ class SessionEndpoints:
     ) -> None:
         """Without `checks`, a session that depends on a health check is rejected."""
         self._checks = checks
+        self._nodes: BoundedCache[str, str] = BoundedCache(
+            size_max=_NODES_BYTES_MAX, size_of=lambda node: 200 + len(node)
+        )
+        """The node of each recently used session, for renewals while the store is unreadable."""
         self._authorizer = Authorizer(context)
         self._context = context
         self._node = context.node
@@ -89,6 +95,7 @@ class SessionEndpoints:
                 raise _server_error(failure)
             put = put_op(_key(session.id), session.stored(), lease)
             await write(self._node, TxnRequest(success=[put]))
+        self._nodes.put(session.id, session.node)
         return ConsulResult({"ID": session.id})
 
     async def destroy(self, req: ConsulRequest) -> ConsulResult:
@@ -107,9 +114,16 @@ class SessionEndpoints:
         id_ = req.require_name("session")
         lease = lease_of(id_)
         if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
-            await self._find(id_, stale=True)
+            if (node := self._nodes.get(id_)) is not None and self._authorizer.allows(
+                "session", node
+            ):
+                self._authorizer.require("session", node)
+            else:
+                await self._find(id_, stale=True)
         with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
-            found = await self._find(id_)
+            # A session never changes, and the leader decides whether its lease still exists.
+            found = await self._find(id_, stale=True)
+            found = found if found.sessions else await self._find(id_)
             renewed = found.sessions and await self._leases.renew(lease)
         if not renewed:
             raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
@@ -149,6 +163,7 @@ class SessionEndpoints:
         if hidden or stored is None or (session := Session.read(stored.value)) is None:
             return _SessionList(revision, [])
         self._authorizer.require("session", session.node)
+        self._nodes.put(id_, session.node)
         return _SessionList(revision, [session.to_json(stored.modified)])
 
     async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:

@@ -244,7 +244,7 @@ class Request:
         if self.transport.is_closing():
             raise ConnectionResetError("the client has disconnected")
         if self.unsent == CHUNKED:
-            data = data and b"%x\r\n%b\r\n" % (len(data), data)
+            data = data and b"%x\r\n%b\r\n" % (len(data), bytes(data))
         elif self.unsent is not None:
             data = data[: self.unsent]
             self.unsent -= len(data)

@@ -23,6 +23,7 @@ from tests.support import zookeeper_frames as zk
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
 from tests.unit.extensions.consul.api import json_of
+from tests.unit.extensions.consul.test_acl import saved, secured
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
 from tests.unit.store.node.nodes import until
@@ -265,6 +266,22 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated)
         await stall(stalled, leader.node, renewals)
 
         assert [delta.name.id for _, delta in changes.deltas if is_expired(delta.after)] == []
+        assert unexpired(leader) == leases
+
+
+@on_leaping_loop
+async def test_nothing_of_an_acl_token_expires(tmp_path):
+    async with secured(tmp_path, "a", "b", "c") as root:
+        leader, stalled = (
+            await root.opened.world.leader(),
+            (await root.opened.world.follower()).node,
+        )
+        token = await saved(root, "token", Policies=[{"Name": "global-management"}])
+        client = Client(root.opened, stalled.config.name, token["SecretID"])
+        renewals = [partial(each, client) for each in await consul_renewals(client)]
+        await leader.catalog.catch_up()
+        leases = unexpired(leader)
+        await stall(stalled, leader.node, renewals)
         assert unexpired(leader) == leases
 
 

@@ -144,7 +144,7 @@ async def test_datacenters_are_listed_nearest_first(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_registrations_are_forwarded_from_the_fast_path(tmp_path: Path) -> None:
+async def test_registrations_are_forwarded_by_their_body(tmp_path: Path) -> None:
     async with two(tmp_path) as (here, there, _):
         path, local = "/v1/catalog/register", b'{"Node":"local","Address":"10.0.0.1"}'
         remote = b'{"Node":"remote","Address":"10.2.0.1","Datacenter":"dc2"}'
@@ -154,4 +154,3 @@ async def test_registrations_are_forwarded_from_the_fast_path(tmp_path: Path) ->
             assert response.text == ("from dc2" if query or body is remote else "true")
         assert there.bodies == [remote, local] * 2
         assert b"remote" not in (await here.get("/v1/catalog/nodes")).body
-        assert next(iter(here.servers.values())).fast_path.served == 1

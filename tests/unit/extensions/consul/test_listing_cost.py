@@ -1,0 +1,91 @@
+"""Lists cost what they return, and their caches never hide a change."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from kvstore.extensions.consul import health
+from kvstore.extensions.consul.kv_store import KeyStore
+from tests.unit.extensions.consul.api import json_of, serving
+from tests.unit.extensions.consul.test_acl import client_with, rules, secured
+from tests.unit.store.node.on_loop import on_loop
+
+STATES = ("passing", "warning", "critical")
+
+
+async def set_check(api, node, service, status):
+    check = {"CheckID": f"check-{service}", "ServiceID": service, "Status": status}
+    body = {"Node": node, "Address": "10.0.0.1", "Check": check}
+    await api.put(
+        "catalog/register", {**body, "Service": {"Service": service} if service else None}
+    )
+
+
+@on_loop
+async def test_lists_follow_random_changes(tmp_path):
+    rng, expected = random.Random(1), {}
+    async with serving(tmp_path) as api:
+        for _ in range(40):
+            node, service = rng.choice("abc"), rng.choice(("", "x", "y"))
+            if rng.random() < 0.75:
+                expected[node, service] = rng.choice(STATES)
+                await set_check(api, node, service, expected[node, service])
+            else:
+                await api.put("catalog/deregister", {"Node": node, "ServiceID": service})
+                for each in [service] if service else ["", "x", "y"]:
+                    expected.pop((node, each), None)
+            for state in (*STATES, "any"):
+                rows = await api.get(f"health/state/{state}{rng.choice(('', '?pretty'))}")
+                assert [((row["Node"], row["ServiceID"]), row["Status"]) for row in rows] == [
+                    each for each in sorted(expected.items()) if state in ("any", each[1])
+                ]
+
+
+@pytest.mark.patches
+@on_loop
+async def test_only_changed_nodes_are_rendered(tmp_path, monkeypatch):
+    rendered, render = [], health.service_checks
+    monkeypatch.setattr(health, "service_checks", lambda *of: rendered.append(of[1]) or render(*of))
+    async with serving(tmp_path) as api:
+        for node in "abc":
+            for service in "xy":
+                await set_check(api, node, service, "passing")
+        await api.get("health/state/any")
+        await set_check(api, "b", "x", "critical")
+        for state, expected in (("critical", ["b"]), ("any", ["b", "b"])):
+            rendered.clear()
+            await api.get(f"health/state/{state}")
+            assert rendered == expected
+
+
+@pytest.mark.patches
+@on_loop
+async def test_folders_are_listed_by_their_first_readable_key(tmp_path, monkeypatch):
+    monkeypatch.delattr(KeyStore, "_pages")  # which would visit every key
+    async with secured(tmp_path) as root:
+        keys = ["a", "a/1", "a/2", "a0", "b/1", "b/2/x", "c/1", "d"]
+        await root.put("txn", [{"KV": {"Verb": "set", "Key": each}} for each in keys])
+        app = await client_with(root, "app", rules("key_prefix b/2 read", "key d read"))
+        assert await root.get("kv/?keys&separator=/") == ["a", "a/", "a0", "b/", "c/", "d"]
+        assert await root.get("kv/b/?keys&separator=/") == ["b/1", "b/2/"]
+        assert await app.get("kv/?keys&separator=/") == ["b/", "d"]
+
+
+@on_loop
+async def test_cached_reads_see_writes_through_other_members(tmp_path):
+    async with serving(tmp_path, "a", "b", "c") as api:
+        session = json_of(await api.request("PUT", "session/create"))["ID"]
+        writes = [
+            "kv/k?flags=1",
+            "kv/other",
+            f"kv/k?acquire={session}",
+            f"session/destroy/{session}",
+        ]
+        for number, write in enumerate(writes):
+            await api("abc"[number % 3]).put(write)
+            for member in "abc":
+                for path in ("kv/k", "kv/?recurse", "session/list") * 2:
+                    assert await api(member).get(path) == await api(Connection="close").get(path)
+        assert all(each.fast_path.served >= 12 for each in api.opened.servers.values())
