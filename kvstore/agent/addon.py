@@ -11,7 +11,6 @@ from kvstore.base.extension import declared
 
 if TYPE_CHECKING:
     from kvstore.base.strict_yaml import Fields
-    from kvstore.cli.context import Session
     from kvstore.client.aio import AsyncClient
     from kvstore.model.checks.probes import Target
     from kvstore.model.checks.scheduler import ProbeRunner
@@ -44,9 +43,10 @@ class AgentAddon:
         """Returns whether the options enable its `host_agent`, which then reads `source` itself."""
         return False
 
-    def host_agent(self, options: Mapping[str, Any], session: Session) -> HostAgent:
-        """Returns its unopened host agent. `options` also has `ttl_s` and `drain_s`."""
-        raise NotImplementedError
+    def host_agent(self, options: Mapping[str, Any], session: Any) -> HostAgent | None:
+        """Returns its unopened host agent for a CLI session. `options` also has `ttl_s` and
+        `drain_s`."""
+        return None
 
     def apply_options(self, config: AgentConfig, options: Mapping[str, Any]) -> AgentConfig:
         """Applies its other options."""

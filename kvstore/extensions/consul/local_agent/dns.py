@@ -9,6 +9,7 @@ from collections.abc import Coroutine, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from typing import Any, Final
 
+from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.consul import limits
 from kvstore.server.binding import DnsSockets
 
@@ -31,8 +32,7 @@ class DnsForwarder:
     async def serve(self, sockets: DnsSockets) -> None:
         """Runs until canceled, and then closes the sockets."""
         async with AsyncExitStack() as stack:
-            for each in sockets.tcp:
-                stack.callback((await asyncio.start_server(self._accept, sock=each)).close)
+            stack.callback(ConnectionListener("dns", self._new_connection, sockets.tcp).close)
             try:
                 await asyncio.gather(*map(self._serve_udp, map(stack.enter_context, sockets.udp)))
             finally:
@@ -52,6 +52,9 @@ class DnsForwarder:
                 )
                 _start(respond(*received), self._queries)
             await asyncio.sleep(0)  # receiving does not yield while queries are queued
+
+    def _new_connection(self) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._accept)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if not _start(self._serve_tcp(reader, writer), self._connections):
