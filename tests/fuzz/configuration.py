@@ -296,16 +296,6 @@ TARGETS = (
         _VALUE_WORDS,
     ),
     Target(
-        "Consul ACL rules",
-        stateless(lambda data: parse_rules(_text(data))),
-        (ValueError,),
-        lambda: [
-            b'acl = "read" key_prefix "a/" { policy = "list" } key_prefix "" { policy = "deny" }',
-            b'{"service": [{"a": [{"policy": "write", "intentions": "read"}]}], "mesh": "read"}',
-        ],
-        (b"{", b"}", b"[", b"]", b"=", b",", b'"', b"\\ud800", b"null", b"1"),
-    ),
-    Target(
         "Consul agent state",
         stateless(parse_state),
         (ValueError,),
@@ -316,6 +306,16 @@ TARGETS = (
                 b'"results": {"c": ["passing", "", 1.5]}}'
             )
         ],
+    ),
+    Target(
+        "Consul ACL rules",
+        stateless(lambda data: parse_rules(_text(data))),
+        (ValueError,),
+        lambda: [
+            b'acl = "read" key_prefix "a/" { policy = "list" } key_prefix "" { policy = "deny" }',
+            b'{"service": [{"a": [{"policy": "write", "intentions": "read"}]}], "mesh": "read"}',
+        ],
+        (b"{", b"}", b"[", b"]", b"=", b",", b'"', b"\\ud800", b"null", b"1"),
     ),
     Target(
         "Consul service definitions",
