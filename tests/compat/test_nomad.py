@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
+from tests.support.real_consul import ANONYMOUS
 from tests.support.registries import enable_authentication, registries
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
@@ -64,7 +65,6 @@ agent_prefix "" { policy = "read" }
 node_prefix "" { policy = "read" }
 service_prefix "nomad" { policy = "write" }
 service "web" { policy = "write" }
-key "greeting" { policy = "read" }
 """
 
 
@@ -112,6 +112,10 @@ def test_job_registers_and_deregisters(acls: bool, tmp_path: Path) -> None:
             _, policy = http_json(consul, "acl/policy", {"Name": "nomad", "Rules": RULES}, root)
             links = {"Policies": [{"ID": policy["ID"]}]}
             token = http_json(consul, "acl/token", links, root)[1]["SecretID"]
+            # Without a workload identity, Nomad renders templates with no token.
+            public = {"Name": "public", "Rules": 'key "greeting" { policy = "read" }'}
+            http_json(consul, "acl/policy", public, root)
+            http_json(consul, f"acl/token/{ANONYMOUS}", {"Policies": [{"Name": "public"}]}, root)
         config = AGENT.format(
             data=tmp_path / "data", http=http, rpc=rpc, serf=serf, consul=consul, token=token
         )

@@ -1,9 +1,10 @@
 """An HTTP connection that serves repeated requests itself and passes all others to aiohttp.
 
 A request is served here only if it arrives in one piece while aiohttp has no unanswered request, so
-responses stay in order. All other bytes go to aiohttp unchanged and without delay; they are only
-scanned for the end of each request. After any request that `HeadParser` finds unusual, aiohttp gets
-the rest of the connection unscanned, so the two parsers cannot disagree about a boundary.
+responses stay in order. All other bytes go to aiohttp without delay, and unchanged apart from
+`_REPEATED_TYPE`; they are only scanned for the end of each request. After any request that
+`HeadParser` finds unusual, aiohttp gets the rest of the connection unscanned, so the two parsers
+cannot disagree about a boundary.
 
 A PUT that has been started here is passed to aiohttp, together with its task, if it has an unusual
 outcome, if more bytes arrive, or if the server stops. It never runs twice.
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 from collections import Counter
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
@@ -31,6 +33,8 @@ from kvstore.security.settings import certificate_user
 
 PIPELINED_MAX: Final = 16
 """Responses written per read from a connection, so that one client cannot block the event loop."""
+_REPEATED_TYPE: Final = re.compile(rb"(\r\nContent-Type:[ -~]*)\r\nContent-Type:[ -~]*(?=\r\n)")
+"""Terraform's providers can send this header twice. Go uses the first, and aiohttp rejects it."""
 
 
 class FastPath:
@@ -180,6 +184,9 @@ class HttpConnection(LimitedRequestHandler):
             if end < len(HEAD_END):
                 break
             request = data[start:end]
+            if request.count(b"\r\nContent-Type:") > 1:
+                request = _REPEATED_TYPE.sub(rb"\1", request)
+                data, start, end = request + data[end:], 0, len(request)
             head = self._fast.parser.parse(request)
             if head is None:
                 break

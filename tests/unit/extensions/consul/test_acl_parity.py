@@ -1,7 +1,8 @@
-"""Authorization cases that the differential test with Consul has found."""
+"""Cases that the ACL tests with a real Consul and real clients have found."""
 
 from __future__ import annotations
 
+from tests.unit.extensions.consul.api import serving
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
 from tests.unit.store.node.on_loop import on_loop
 
@@ -24,3 +25,17 @@ async def test_check_operation_needs_the_named_and_the_actual_service(tmp_path):
             assert await run(verb, "web", "web", "web") == 200
         assert await run("set", "new", "db", "web") == 409
         assert await run("delete", "missing", "missing", "web") == 200
+
+
+@on_loop
+async def test_repeated_content_type_is_accepted(tmp_path):
+    """Terraform's provider adds the header to requests that already have it."""
+    headers = [("Content-Type", "application/octet-stream"), ("Content-Type", "application/json")]
+    value = b"\r\nContent-Type: a\r\nContent-Type: b\r\n\r\n"
+    async with serving(tmp_path) as api:
+        for body in (value, value * 5000, value):
+            put = await api.opened.request("PUT", "/v1/kv/k", data=body, headers=headers)
+            got = await api.opened.request(
+                "GET", "/v1/kv/k?raw", headers=[*headers, ("Accept-Encoding", "identity")]
+            )
+            assert (put.status, got.body) == (200, body)
