@@ -115,8 +115,9 @@ class CatalogEndpoints:
     async def _rows_of(
         self, req: ConsulRequest, service: ServiceName, predicate: Predicate | None
     ) -> Rows:
-        """Returns the service's instances that match the request."""
-        found = await self._reader.of_service(req, service)
+        """Returns the service's instances that match the request. As in Consul, a list of service
+        names needs no permission on nodes."""
+        found = await self._reader.of_service(req, service, on_hidden_nodes=True)
         return await rows_of(found, lambda each: service_row(*each, self._datacenter), predicate)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:

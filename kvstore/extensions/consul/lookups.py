@@ -139,7 +139,12 @@ class ServiceReader:
     # ---- lookups -------------------------------------------------------------------------
 
     async def of_service(
-        self, req: ConsulRequest, service: ServiceName, tags: Iterable[str] = ()
+        self,
+        req: ConsulRequest,
+        service: ServiceName,
+        tags: Iterable[str] = (),
+        *,
+        on_hidden_nodes: bool = False,
     ) -> list[EntryWithNode]:
         """Returns the instances that have all `tags` and match `?node-meta`, with their nodes.
 
@@ -156,7 +161,10 @@ class ServiceReader:
             if entry.instance is None or not has_tags(entry.instance, required):
                 continue
             node = self.node_of(entry)
-            if has_meta(node, node_meta) and is_instance_visible(rules, entry.instance):
+            if has_meta(node, node_meta) and (
+                is_instance_visible(rules, entry.instance)
+                or (on_hidden_nodes and is_service_visible(req.permissions, entry.instance))
+            ):
                 chosen.append((order_of(entry.instance, node), (entry, node)))
         chosen.sort(key=itemgetter(0))
         return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)

@@ -104,11 +104,13 @@ class Acls:
             return self.deleted_secret, "a deleted token"
         token = self._rng.choice(list(self.records["token"].values()))
         roles = [self.records["role"].get(link["Name"], {}) for link in token["Roles"]]
-        names = {link["Name"] for each in (token, *roles) for link in each.get("Policies", ())}
+        owners = map(_without_node_identities, (token, *roles))
+        names = {link["Name"] for each in owners for link in each.get("Policies", ())}
         lines = [str(each) for each in (token, *roles)]
         for name, policy in {**self.records["policy"], **self._fixed_policies}.items():
-            if name in names:
-                lines.append(str(policy))
+            if name not in names:
+                continue
+            lines.append(str(policy))
             # When Consul 1.7.3 merges a token's service rules, it modifies its cached policies, and
             # so the permissions of other tokens. A new description evicts a policy from the cache.
             path = f"/v1/acl/policy/{self._pair.consul.ids[name]}"

@@ -64,13 +64,15 @@ def operations(pair: Pair, rng: random.Random) -> Iterator[str]:
         client.cluster: 3,
         client.acl: 5,
     }
+    registering = client.txn, client.catalog_register, client.agent_register
     while True:
         yield acls.change()
         client.token, permissions = acls.choose_token()
         for request in rng.choices(list(weights), list(weights.values()), k=_REQUESTS_PER_TOKEN):
             try:
-                yield f"{request.__name__.replace('_', ' ')}, {request()}"
-                if request in (client.txn, client.catalog_register, client.agent_register):
+                outcome = request()
+                yield f"{request.__name__.replace('_', ' ')}, {outcome}"
+                if outcome in (ALLOWED, STRICTER) and request in registering:
                     client.remove_renamed()
             except DifferenceError as error:
                 error.add_note(permissions)

@@ -39,3 +39,15 @@ async def test_repeated_content_type_is_accepted(tmp_path):
                 "GET", "/v1/kv/k?raw", headers=[*headers, ("Accept-Encoding", "identity")]
             )
             assert (put.status, got.body) == (200, body)
+
+
+@on_loop
+async def test_filtered_service_names_need_no_node_permission(tmp_path):
+    async with secured(tmp_path) as root:
+        web = await client_with(root, "web", rules("service web read"))
+        node = {"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"rack": "1"}}
+        for name in ("web", "db"):
+            await root.put("catalog/register", {**node, "Service": {"Service": name}})
+        for query in ("node-meta=rack:1", "filter=ServicePort==0"):
+            assert await web.get(f"catalog/services?{query}") == {"web": []}
+            assert await web.get(f"catalog/service/web?{query}") == []
