@@ -261,9 +261,10 @@ class _Client:
     def txn(self) -> str:
         rng = self._rng
         if rng.random() < 0.5:
-            return self._send(
-                "PUT", "txn", [self._kv_operation() for _ in range(rng.randint(1, 3))]
-            )
+            first, *more = (self._kv_operation() for _ in range(rng.randint(1, 3)))
+            # Consul 1.7.3 can crash if a transaction deletes a tree after another write.
+            more = [each for each in more if each["KV"]["Verb"] != "delete-tree"]
+            return self._send("PUT", "txn", [first, *more])
         node, verb = rng.choice(EXTERNAL_NODES), rng.choice(("get", "set", "set", "delete"))
         service, check = self._service(), self._check(node)
         operation: dict[str, Any] = {"Node": {"Verb": verb, "Node": self._node(node)}}
