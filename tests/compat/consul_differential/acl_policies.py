@@ -115,6 +115,8 @@ class Acls:
             # so the permissions of other tokens. A new description evicts a policy from the cache.
             path = f"/v1/acl/policy/{self._pair.consul.ids[name]}"
             self._pair.consul.request("PUT", path, {**policy, "Description": str(uuid.uuid4())})
+        # The management token must be resolved while `global-management` is unmodified.
+        self._pair.consul.request("GET", "/v1/acl/roles")
         return token.get("SecretID", ""), "\n".join(lines)
 
     def _save(self, kind: str, existing: str) -> None:
