@@ -19,7 +19,8 @@ CHUNKED: Final = -1
 
 _PLAIN_LINE: Final = re.compile(r"(GET|PUT|POST|DELETE) (/[!-~]*) HTTP/1\.(1)")
 _LINE: Final = re.compile(r"([A-Z_-]+) +(?:https?://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
-_SINGLETONS: Final = ("Content-Type", "Host", "Transfer-Encoding")
+_SINGLETONS: Final = ("Host", "Transfer-Encoding")
+"""Of other headers, the first applies, as in Go. Terraform sends Content-Type twice."""
 _PER_REQUEST: Final = re.compile(
     rb"\r\n(?:traceparent|tracestate|b3|baggage|x-amzn-trace-id|x-b3-[a-z]+|x-request-id):[^\r]*",
     re.IGNORECASE,

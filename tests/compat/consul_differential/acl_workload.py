@@ -64,13 +64,15 @@ def operations(pair: Pair, rng: random.Random) -> Iterator[str]:
         client.cluster: 3,
         client.acl: 5,
     }
+    registering = client.txn, client.catalog_register, client.agent_register
     while True:
         yield acls.change()
         client.token, permissions = acls.choose_token()
         for request in rng.choices(list(weights), list(weights.values()), k=_REQUESTS_PER_TOKEN):
             try:
-                yield f"{request.__name__.replace('_', ' ')}, {request()}"
-                if request in (client.txn, client.catalog_register, client.agent_register):
+                outcome = request()
+                yield f"{request.__name__.replace('_', ' ')}, {outcome}"
+                if outcome in (ALLOWED, STRICTER) and request in registering:
                     client.remove_renamed()
             except DifferenceError as error:
                 error.add_note(permissions)
@@ -259,9 +261,10 @@ class _Client:
     def txn(self) -> str:
         rng = self._rng
         if rng.random() < 0.5:
-            return self._send(
-                "PUT", "txn", [self._kv_operation() for _ in range(rng.randint(1, 3))]
-            )
+            first, *more = (self._kv_operation() for _ in range(rng.randint(1, 3)))
+            # Consul 1.7.3 can crash if a transaction deletes a tree after another write.
+            more = [each for each in more if each["KV"]["Verb"] != "delete-tree"]
+            return self._send("PUT", "txn", [first, *more])
         node, verb = rng.choice(EXTERNAL_NODES), rng.choice(("get", "set", "set", "delete"))
         service, check = self._service(), self._check(node)
         operation: dict[str, Any] = {"Node": {"Verb": verb, "Node": self._node(node)}}
