@@ -65,6 +65,7 @@ class OwnedKeys:
             Row.of(names.CHECKERS_PREFIX, LOCAL),
             Row.of(names.TLS_CHECKERS_PREFIX, LOCAL),
             Row.of(names.EXTENDED_CHECKERS_PREFIX, LOCAL),
+            Row.of(INTERNAL_PREFIX + b"revision-gaps/", LOCAL),
             *(row for owner in self.owners for row in owner.rows()),
             Row.of(INTERNAL_PREFIX, AS_IS if extensions else _NO_OWNER),
             *(Row.of(as_bytes(values[flag]), _NO_OWNER) for flag in values if flag not in defaults),

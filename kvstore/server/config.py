@@ -260,6 +260,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         max_txn_ops=_number(settings, "max-txn-ops", 1),
         auto_compaction_mode=mode,
         auto_compaction_retention=retention,
+        auto_compaction_quota_percent=_quota_percent(settings),
         compaction_batch_limit=_count(settings, "compaction-batch-limit"),
         compaction_sleep_ms=_seconds(settings, "compaction-sleep-interval", 0.0) * 1000,
         watch_progress_interval_s=_progress_interval_s(settings),
@@ -445,6 +446,17 @@ def _auto_compaction(settings: Settings) -> tuple[str, float]:
         number = parse_setting(origin, parse_duration, text)
     reject_if(number < 0, f"{origin} must not be negative; use 0 to disable automatic compaction")
     return mode, float(number)
+
+
+def _quota_percent(settings: Settings) -> int:
+    name = "auto-compaction-quota-percent"
+    percent, origin = _number(settings, name, 0), settings.origin(name)
+    reject_if(percent > 90, f"{origin} is {percent}, but must be at most 90; 50 suits most loads")
+    reject_if(
+        percent and settings.int("quota-backend-bytes") < 0,
+        f"{origin} requires a quota; set --quota-backend-bytes to a positive size",
+    )
+    return percent
 
 
 def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:

@@ -328,6 +328,14 @@ _CLUSTERING = (
         "number of revisions in revision mode. 0 disables automatic compaction.",
     ),
     implemented(
+        "auto-compaction-quota-percent",
+        INT,
+        "0",
+        "Compact the oldest history, regardless of the retention, when it exceeds this percentage "
+        "of the quota that live data does not use. At most 90. 0 disables compaction by size.",
+        is_extension=True,
+    ),
+    implemented(
         "compaction-batch-limit",
         INT,
         "1000",

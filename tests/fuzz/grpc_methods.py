@@ -400,6 +400,7 @@ _NEVER_ACCEPT = (
     "/etcdserverpb.Cluster/MemberPromote",
     "/etcdserverpb.Maintenance/Downgrade",
     "/kvstore.zookeeper.v1.ZooKeeper/ImportNodes",
+    "/kvstore.zookeeper.v1.ZooKeeper/RaiseRevision",
 )
 
 

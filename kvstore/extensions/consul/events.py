@@ -104,7 +104,7 @@ _RANDOM_BITS: Final = 20
 
 def _new_id(revision: int) -> str:
     """Returns a UUID whose index exceeds that of every event up to `revision`."""
-    index = (revision + 1 << _RANDOM_BITS) + getrandbits(_RANDOM_BITS)
+    index = (revision + 1 << _RANDOM_BITS) % (1 << _HALF_BITS - 2) + getrandbits(_RANDOM_BITS)
     # No index reaches the top two bits, so both halves start with the UUID variant bits. The 4 is
     # the version number of a random UUID.
     first = 0b10 << _HALF_BITS - 2 | getrandbits(_HALF_BITS - 2) & ~0xF000 | 0x4000

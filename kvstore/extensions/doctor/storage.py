@@ -93,6 +93,9 @@ def compaction(cluster: ClusterObservation) -> Findings:
             message = "has no automatic compaction, so compaction stops while it is the leader"
             yield Finding("warning", name, message, remedy)
         return
+    flags = (each.flags or {} for each in cluster.responding)
+    if any(each.get("auto-compaction-quota-percent", "0") != "0" for each in flags):
+        return
     states = [
         (each.revision, int(compacted))
         for each in cluster.responding

@@ -15,7 +15,7 @@ EXTENSION = Extension(
     listeners=("listen-zookeeper",),
     local_port=LocalPort("ZooKeeper", 2181, is_http=False, is_optional=True),
     component="component:configure_zookeeper",
-    rpcs={"kvstore.zookeeper.v1.ZooKeeper": {"admin": "ImportNodes"}},
+    rpcs={"kvstore.zookeeper.v1.ZooKeeper": {"admin": "ImportNodes RaiseRevision"}},
     commands={
         "import-zookeeper": CommandEntry(
             f"{__name__}.importer.command",

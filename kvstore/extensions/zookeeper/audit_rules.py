@@ -36,5 +36,8 @@ _IMPORTED: Final = listed(
     outcomes=lambda results: [set_fields(each, "reason children") for each in results],
 )
 AUDIT_RULES: Final = AuditRules(
-    {"/kvstore.zookeeper.v1.ZooKeeper/ImportNodes": AuditRule(CHANGE, _IMPORTED, is_real_run)}
+    {
+        "/kvstore.zookeeper.v1.ZooKeeper/ImportNodes": AuditRule(CHANGE, _IMPORTED, is_real_run),
+        "/kvstore.zookeeper.v1.ZooKeeper/RaiseRevision": AuditRule(CHANGE, listed("revision")),
+    }
 )

@@ -20,4 +20,16 @@ def default_user(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", member.name, message, remedy)
 
 
-CHECKS: Final = {"ports": Check(default_user)}
+def compaction_by_size(cluster: ClusterObservation) -> Findings:
+    """Reports members whose quota a client can fill by rewriting one node."""
+    for member in cluster.responding:
+        flags = member.flags or {}
+        has_quota = not flags.get("quota-backend-bytes", "").startswith("-")
+        is_off = flags.get("auto-compaction-quota-percent") == "0"
+        if "listen-zookeeper" in flags and has_quota and is_off:
+            message = "ZooKeeper clients that rewrite large nodes can fill the quota with history"
+            remedy = "Start every member with --auto-compaction-quota-percent=50."
+            yield Finding("warning", member.name, message, remedy)
+
+
+CHECKS: Final = {"ports": Check(default_user), "compaction": Check(compaction_by_size)}

@@ -20,10 +20,14 @@ from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.server.binding import tls_wrapper
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
+from kvstore.store.statemachine import CommandKind
+from kvstore.store.statemachine.features import RAISE_REVISION
 
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")
 _TIMEOUT_MAX_S: Final = 24 * 3600
+_REVISION_MAX: Final = 2**52
+"""Metrics and JavaScript clients represent revisions exactly only up to twice this."""
 
 
 def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | None:
@@ -66,10 +70,14 @@ def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | Non
         f"{origin(shortest)} is {min_s:g}s and {origin(longest)} is {max_s:g}s, but both must be "
         "from 1s to 24h, and the minimum must not exceed the maximum",
     )
-    if not re.search("[1-9]", settings.text("auto-compaction-retention")):
+    if settings.int("quota-backend-bytes") >= 0:
+        compaction, value = "auto-compaction-quota-percent", "50"
+    else:
+        compaction, value = "auto-compaction-retention", "1h"
+    if not re.search("[1-9]", str(settings.values[compaction])):
         notes.append(
-            f"{origin(_FLAG)} is set without automatic compaction, and ZooKeeper's clients never "
-            "compact, so old revisions will fill the store; set --auto-compaction-retention=1h"
+            f"{origin(_FLAG)} is set, and ZooKeeper's clients never compact, so old versions of "
+            f"their nodes can fill the store; set --{compaction}={value}"
         )
     user = settings.text("zookeeper-user")
     # A restarted member imports this to apply its log while a thread loads the listener. Two
@@ -138,3 +146,21 @@ class ZooKeeperService(GrpcService):
                 Code.UNAVAILABLE, "kvstore: cannot import nodes: the member is starting; retry"
             )
         return await self.importer(request)
+
+    @rpc("RaiseRevision")
+    async def raise_revision(
+        self, request: pb.RaiseRevisionRequest, call: Call
+    ) -> pb.RaiseRevisionResponse:
+        """Makes new zxids exceed those of another ensemble."""
+        node, revision = self._node, request.revision
+        if not 0 < revision <= _REVISION_MAX:
+            raise EtcdError(
+                Code.INVALID_ARGUMENT,
+                f"kvstore: cannot raise the revision to {revision}: use 1 to {_REVISION_MAX}",
+            )
+        if revision <= node.revision:
+            return pb.RaiseRevisionResponse(revision=node.revision)
+        await node.background_tasks.features.demand(RAISE_REVISION)
+        payload = revision.to_bytes(8)
+        result = await node.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
+        return pb.RaiseRevisionResponse(revision=result.revision)

@@ -233,6 +233,13 @@ VERSION_CHECK_S = 4.0
 REVISION_COMPACTION_CHECK_S = 300.0
 """The check interval of auto-compaction in revision mode."""
 
+SIZE_COMPACTION_CHECK_S = 0.1
+HISTORY_SPANS = 512
+"""The check interval of auto-compaction by size, and its precision as a divisor of the quota."""
+HISTORY_READ_CHANGES = 4_000
+HISTORY_SLICE_CHANGES = 200
+"""The number of changes that it measures in one view, and in one time slice."""
+
 MAX_STREAM_CHUNK_KEYS = 10_000
 FIRST_STREAM_CHUNK_KEYS = 10
 """The maximum and initial number of keys per chunk of a streamed range."""

@@ -10,10 +10,12 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.features import FeatureNegotiator
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
@@ -21,14 +23,20 @@ from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.learner_relay import LearnerRelay
 from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
+    HISTORY_READ_CHANGES,
+    HISTORY_SLICE_CHANGES,
+    HISTORY_SPANS,
     PUBLISH_RETRY_S,
     REVISION_COMPACTION_CHECK_S,
+    SIZE_COMPACTION_CHECK_S,
     VERSION_CHECK_S,
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.quota_tracker import QuotaTracker
-from kvstore.store.statemachine import MEMBER
+from kvstore.store.statemachine import MEMBER, Job, StateView
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
+from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, VERSION_OVERHEAD_BYTES
 from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:
@@ -78,6 +86,69 @@ class PeriodicCompaction:
         """Discards the samples, for a member that is not the leader."""
         self._history.clear()
         self._compacted_at = None
+
+
+class SizeCompaction:
+    """Limits the history to a percentage of the part of the quota that live data does not use.
+
+    The history is measured in the store, each revision once, so a restart loses nothing.
+    """
+
+    def __init__(self, quota_bytes: int, percent: int) -> None:
+        self._quota_bytes = quota_bytes
+        self._share = percent / 100
+        self._spans: deque[tuple[int, int]] = deque()
+        """Ascending revisions, each with the bytes superseded since the previous one."""
+        self.measured_revision = 0
+
+    def may_be_due(self, used_bytes: int) -> bool:
+        """Returns whether the store would exceed the limit if it held nothing but history."""
+        return used_bytes > self._quota_bytes * self._share
+
+    def measure(self, view: StateView) -> Job[None]:
+        """Measures some more revisions: few, because a view prevents the reuse of pages."""
+        span_bytes = self._quota_bytes // HISTORY_SPANS
+        start = max(self.measured_revision, view.compact_revision) + 1
+        last = size = work = 0
+        for count, change in enumerate(view.changes(start, view.revision + 1), 1):
+            if change.revision > last > 0 and (work > span_bytes or count > HISTORY_READ_CHANGES):
+                break
+            last = change.revision
+            old = None if change.created else view.previous(change.key, last - 1)
+            freed = len(old) + len(change.key) + VERSION_OVERHEAD_BYTES if old else 0
+            size, work = size + freed, work + max(freed, len(change.kv))
+            if count % HISTORY_SLICE_CHANGES == 0:
+                yield
+        else:
+            last = view.revision
+        self.measured_revision = last
+        if size:
+            if self._spans and self._spans[-1][1] + size < span_bytes:
+                size += self._spans.pop()[1]
+            self._spans.append((last, size))
+
+    def target(self, used_bytes: int, compact_revision: int) -> int:
+        """Returns 0 within the limit, or else the revision that frees a quarter of it."""
+        while self._spans and self._spans[0][0] <= compact_revision:
+            self._spans.popleft()
+        history = sum(size for _, size in self._spans)
+        limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
+        if history > limit:
+            for revision, size in self._spans:
+                history -= size
+                if history <= limit * 3 / 4:
+                    return revision
+        return 0
+
+
+def _revision_before(count: int, view: StateView) -> Job[int]:
+    """Returns the revision `count` writes ago, not counting those that a raise has skipped."""
+    revision = view.revision - count
+    for key in reversed((yield from view.keys(REVISION_GAPS_PREFIX))):
+        gap = KeyValue.FromString(view.previous(key, view.revision) or b"")
+        if gap.mod_revision > revision and gap.value.isdigit():
+            revision -= int(gap.value)
+    return revision
 
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
@@ -141,6 +212,8 @@ class BackgroundTasks:
                 self._spawn(self._compact_by_revision, "compaction")
             else:
                 self._spawn(self._compact_by_time, "compaction")
+        if config.auto_compaction_quota_percent:
+            self._spawn(self._compact_by_size, "compaction by size")
         if self._hash_check_s > 0:
             self._spawn(self._compare, "hash check")
             self._spawn(self._step_down_if_corrupt, "step-down on corruption")
@@ -248,11 +321,32 @@ class BackgroundTasks:
 
     async def _compact_by_revision(self) -> None:
         node = self._node
-        keep = int(node.config.auto_compaction_retention)
+        oldest = partial(_revision_before, int(node.config.auto_compaction_retention))
         while True:
             await asyncio.sleep(REVISION_COMPACTION_CHECK_S)
             if node.is_leader:
-                await self._compact(node.revision - keep)
+                await self._compact(await node.read_async(oldest, linearizable=False))
+
+    async def _compact_by_size(self) -> None:
+        """Runs on followers too, because the quota of any member can raise the alarm."""
+        node, config = self._node, self._node.config
+        quota_bytes = config.quota_bytes or DEFAULT_QUOTA_BYTES
+        policy = SizeCompaction(quota_bytes, config.auto_compaction_quota_percent)
+        while True:
+            await asyncio.sleep(SIZE_COMPACTION_CHECK_S)
+            revision = node.revision
+            # Until the sweep is done, compacted versions would be taken for live data.
+            while node.leader_id and not node.fenced and node.machine.swept:
+                used_bytes = self._runtime.opened.files.store_sizes().in_use_bytes
+                if target := policy.target(used_bytes, node.machine.compact_revision):
+                    await self._compact(target)
+                    if node.machine.compact_revision < target:
+                        await asyncio.sleep(1.0)
+                elif policy.may_be_due(used_bytes) and policy.measured_revision < revision:
+                    await node.read_async(policy.measure, linearizable=False)
+                    await asyncio.sleep(0)
+                else:
+                    break
 
     async def _compact(self, revision: int) -> None:
         if revision <= max(self._node.machine.compact_revision, 0):

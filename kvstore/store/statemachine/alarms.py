@@ -27,6 +27,7 @@ _REJECTED_BY_CORRUPT = frozenset(
         CommandKind.DELETE_RANGE,
         CommandKind.TXN,
         CommandKind.COMPACT,
+        CommandKind.RAISE_REVISION,
         CommandKind.LEASE_GRANT,
         CommandKind.LEASE_REVOKE,
         CommandKind.LEASE_EXPIRE,

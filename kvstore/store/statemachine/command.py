@@ -43,6 +43,8 @@ class CommandKind(IntEnum):
     that all members support them."""
     LEADER_CHECKPOINTS = 13
     """See `leases.checkpoints_payload`. Requires the feature `LEASE_CHECKPOINTS`."""
+    RAISE_REVISION = 14
+    """The new revision, as eight bytes. Requires the feature `RAISE_REVISION`."""
     AS_USER = 20
     """Another command together with its principal (see `encode_as`)."""
     AUTH_CHANGE = 21

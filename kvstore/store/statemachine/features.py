@@ -36,6 +36,9 @@ LEASE_CHECKPOINTS: Final = "lease-checkpoints"
 """Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS
 command."""
 
+RAISE_REVISION: Final = "raise-revision"
+"""Skipping revisions: the RAISE_REVISION command."""
+
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
 
@@ -48,12 +51,13 @@ KNOWN: Final[dict[str, str]] = {
     AUTH: "0.2.0",
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
+    RAISE_REVISION: "0.2.0 (a build that has import-zookeeper --raise-revision)",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
     LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
+ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS, RAISE_REVISION))
 """The features that the leader does not enable automatically."""
 
 

@@ -35,6 +35,7 @@ from kvstore.store.statemachine.command import (
 )
 from kvstore.store.statemachine.compaction import keeps_hash
 from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import ApplyResult
@@ -95,6 +96,19 @@ def _compact(pending: PendingState, payload: bytes) -> bytes:
     if keeps_hash(payload):
         save_compaction(pending.txn, Compaction(revision, pending.compact_revision))
     pending.compact_revision = revision
+    return b""
+
+
+def _raise_revision(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    revision = int.from_bytes(payload)
+    if revision > pending.revision:
+        # Watchers, caches and etcd's backup format all take the revision from the last change.
+        key = b"%s%019d" % (REVISION_GAPS_PREFIX, revision)
+        skipped = revision - 1 - pending.revision
+        pending.revision += skipped
+        pending.put(key, b"%d" % skipped, 0, pending.newest(key))
     return b""
 
 
@@ -236,6 +250,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.DELETE_RANGE: _delete_range,
     CommandKind.TXN: _txn,
     CommandKind.COMPACT: _compact,
+    CommandKind.RAISE_REVISION: _raise_revision,
     CommandKind.LEASE_GRANT: _lease_grant,
     CommandKind.LEASE_REVOKE: _lease_revoke,
     CommandKind.LEASE_EXPIRE: _lease_expire,

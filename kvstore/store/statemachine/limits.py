@@ -119,3 +119,6 @@ is applied every ten seconds, so real elapsed time is counted in full."""
 JOURNAL_PRUNED_PER_RECORD = 2
 JOURNAL_PRUNED_PER_COMMAND = 64
 """The number of old records pruned per new record and per timestamped command."""
+
+REVISION_GAPS_PREFIX = b"/kvstore/revision-gaps/"
+"""Has a key for each raise of the revision. Its value is the number of skipped revisions."""

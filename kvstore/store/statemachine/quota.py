@@ -12,6 +12,8 @@ DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 EMPTY_STORE_BYTES: Final = 64 * 1024
 """The approximate size of an empty store file, which is excluded from the quota."""
 PUT_OVERHEAD_BYTES: Final = 256
+VERSION_OVERHEAD_BYTES: Final = 72
+"""The size of a stored version, apart from its KeyValue and the key in the index."""
 LEASE_GRANT_COST_BYTES: Final = 64
 RESERVE_BYTES_MIN: Final = 16 * 1024**2
 

@@ -101,6 +101,8 @@ def test_full_member_configuration_is_parsed() -> None:
         (["--initial-cluster=a=http://h:1,b=http://h:1"], "twice (for a and b)"),
         (["--initial-cluster-state=old"], "must be new or existing"),
         (["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], "revisions"),
+        (["--auto-compaction-quota-percent=91"], "at most 90"),
+        (["--auto-compaction-quota-percent=50", "--quota-backend-bytes=-1"], "requires a quota"),
         (["--auto-compaction-retention=soon"], "not a duration"),
         (["--auto-compaction-retention=-1"], "must not be negative"),
         (["--feature-gates=Nope=true"], "unknown feature gate"),
@@ -390,7 +392,17 @@ def test_invalid_zookeeper_flags(flag: str, problem: str) -> None:
     assert problem in error_message("--listen-zookeeper=127.0.0.1:2181", flag)
 
 
-@pytest.mark.parametrize(("retention", "warns"), [("0", True), ("0h0m", True), ("10m", False)])
-def test_zookeeper_without_compaction_is_a_warning(retention: str, warns: bool) -> None:
-    flags = "--listen-zookeeper=127.0.0.1:2181", f"--auto-compaction-retention={retention}"
-    assert any("never compact" in note for note in config(*flags).notes) == warns
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ("", "quota-percent=50"),
+        ("--auto-compaction-retention=10m", "quota-percent=50"),
+        ("--auto-compaction-quota-percent=30", ""),
+        ("--quota-backend-bytes=-1 --auto-compaction-retention=0h0m", "retention=1h"),
+        ("--quota-backend-bytes=-1 --auto-compaction-retention=10m", ""),
+    ],
+)
+def test_zookeeper_without_compaction_is_a_warning(flags: str, remedy: str) -> None:
+    notes = config("--listen-zookeeper=127.0.0.1:2181", *flags.split()).notes
+    warning = "".join(note for note in notes if "never compact" in note)
+    assert warning.rpartition("--auto-compaction-")[2] == remedy

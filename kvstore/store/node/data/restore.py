@@ -409,7 +409,8 @@ def _fill_from_etcd(
             return _Imported(store, (index, term), content)
         import_file(file, backup, store, up_to=revision)
         content += revision.to_bytes(8)
-        return _Imported(store, (index, term), content, revision, newest - revision)
+        omitted = newest - StateMachine(store).revision  # a raise may have skipped the target
+        return _Imported(store, (index, term), content, revision, omitted)
 
 
 def _fill_from_snapshot(

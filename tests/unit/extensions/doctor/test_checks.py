@@ -39,6 +39,16 @@ def test_quorum_margin(up: int, down: int, expected: str) -> None:
     assert status("quorum", *(member(str(number)) for number in range(up)), *missing) == expected
 
 
+@pytest.mark.parametrize(
+    ("retention", "percent", "expected"),
+    [("1h", "0", "warning"), ("1h", "50", "ok"), ("0", "50", "ok")],
+)
+def test_zookeeper_needs_compaction_by_size(retention: str, percent: str, expected: str) -> None:
+    flags = {"listen-zookeeper": "127.0.0.1:1", "auto-compaction-retention": retention}
+    flags["auto-compaction-quota-percent"] = percent
+    assert status("compaction", member(flags=flags, revision=2**32)) == expected
+
+
 def test_learners_add_no_margin() -> None:
     members = (member("a"), member("b"), member("c", is_learner=True), MemberObservation("d", ""))
     assert status("quorum", *members) == "critical"

@@ -65,6 +65,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("LEASE_CHECKPOINT", 11),
         ("FEATURES", 12),
         ("LEADER_CHECKPOINTS", 13),
+        ("RAISE_REVISION", 14),
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),

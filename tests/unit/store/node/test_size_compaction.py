@@ -1,0 +1,93 @@
+"""Automatic compaction by size, and by the number of revisions after a raise."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
+from tests.unit.store.node.nodes import get, put, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+SETTINGS: dict[str, Any] = {
+    "quota_bytes": 12_000_000,
+    "auto_compaction_retention": 3600.0,
+    "auto_compaction_quota_percent": 50,
+    "unsafe_no_fsync": True,
+}
+
+
+async def rewrite(node: Node, sizes: Iterable[int]) -> None:
+    """Writes one key six times a second."""
+    for size in sizes:
+        assert not node.over_quota(size)
+        await put(node, b"k", bytes(size))
+        await asyncio.sleep(1 / 6)
+
+
+@on_leaping_loop
+@pytest.mark.parametrize("spread", [0, 90_000])
+async def test_rewrites_never_fill_the_quota(tmp_path: Path, spread: int) -> None:
+    rng = random.Random(1)
+    async with running(tmp_path, "a", **SETTINGS) as nodes:
+        node = nodes.by_name["a"]
+        await rewrite(node, [100_000] * 50)
+        assert node.compact_revision <= 0
+        await rewrite(node, (100_000 + rng.randint(-spread, spread) for _ in range(250)))
+        assert (await get(node, b"k", revision=node.revision - 30)).kvs
+
+
+@on_leaping_loop
+async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **SETTINGS) as nodes:
+        node = nodes.by_name["a"]
+        for number in range(80):
+            await put(node, b"live/%d" % number, bytes(100_000))
+        await rewrite(node, [10_000] * 30)
+        assert node.compact_revision <= 0
+        await rewrite(node, [100_000] * 60)
+        await asyncio.sleep(3)
+        index = node.machine.applied_index
+        await asyncio.sleep(10)
+        assert node.machine.applied_index == index
+        assert 0 < node.compact_revision < node.revision - 5
+
+        request = rpc_pb2.DeleteRangeRequest(key=b"live/", range_end=b"live0")
+        await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+        await until(lambda: node.status().db_in_use < 1_000_000)
+
+
+@on_leaping_loop
+async def test_follower_protects_its_smaller_quota_after_a_restart(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", unsafe_no_fsync=True) as nodes:
+        leader = nodes.by_name["a"]
+        await rewrite(leader, [100_000] * 80)
+        await nodes.by_name["b"].stop()
+        follower = await nodes.start("b", nodes.urls("a", "b"), **SETTINGS)
+        await nodes.have_lead(leader)
+        await until(lambda: leader.compact_revision > 0)
+        await rewrite(leader, [100_000] * 60)
+        assert not follower.alarms() and leader.compact_revision < leader.revision - 30
+
+
+@on_leaping_loop
+async def test_skipped_revisions_do_not_count_as_retained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.store.node.maintenance.REVISION_COMPACTION_CHECK_S", 0.05)
+    settings = {"auto_compaction_mode": "revision", "auto_compaction_retention": 10.0}
+    async with running(tmp_path, "a", **settings) as nodes:
+        node = nodes.by_name["a"]
+        revisions = [await put(node, b"k") for _ in range(15)]
+        for raised in (2**32, 0, 0, 2**52, *[0] * 12):
+            if raised:
+                await node.write_async(CommandKind.RAISE_REVISION, raised.to_bytes(8))
+            revisions.append(raised or await put(node, b"k"))
+            await until(lambda: node.compact_revision == revisions[-11] and node.machine.swept)
