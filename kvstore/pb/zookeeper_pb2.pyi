@@ -64,10 +64,12 @@ class Acl(_message.Message):
     def __init__(self, perms: _Optional[int] = ..., scheme: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
 class ImportNodesResponse(_message.Message):
-    __slots__ = ("results",)
+    __slots__ = ("results", "max_node_bytes")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    MAX_NODE_BYTES_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[NodeResult]
-    def __init__(self, results: _Optional[_Iterable[_Union[NodeResult, _Mapping]]] = ...) -> None: ...
+    max_node_bytes: int
+    def __init__(self, results: _Optional[_Iterable[_Union[NodeResult, _Mapping]]] = ..., max_node_bytes: _Optional[int] = ...) -> None: ...
 
 class NodeResult(_message.Message):
     __slots__ = ("outcome", "reason", "children")

@@ -33,4 +33,4 @@ TREE_BATCH_NODES: Final = 128
 TREE_BATCH_BYTES: Final = 256 * 1024
 """Maximum size of a write with more than one ZooKeeper node."""
 TREE_NODE_BYTES: Final = 1280 * 1024
-"""Size above which a ZooKeeper node is not sent. Members have a lower limit for the data."""
+"""Size above which a ZooKeeper node is not sent, if the member does not report its own limit."""

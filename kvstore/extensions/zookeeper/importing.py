@@ -30,6 +30,7 @@ from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
 _NODES_MAX: Final = 128
 _DATA_BYTES_MAX: Final = 0xFFFFF
 """ZooKeeper's default `jute.maxbuffer`. Clients could not read a larger node."""
+_ENTRY_OVERHEAD_BYTES: Final = 256
 _ATTEMPTS: Final = 3
 _CONFLICTS: Final = (Code.BAD_VERSION, Code.NO_NODE, Code.NODE_EXISTS)
 _Result: Final = pb.NodeResult
@@ -53,7 +54,8 @@ async def import_nodes(tree: Tree, request: pb.ImportNodesRequest) -> pb.ImportN
         if plan.operations and not request.dry_run:
             code = (await tree.write(plan.operations)).code
         if code == Code.OK:
-            return pb.ImportNodesResponse(results=plan.results)
+            limit = tree.node.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
+            return pb.ImportNodesResponse(results=plan.results, max_node_bytes=limit)
         if code == Code.QUOTA_EXCEEDED:
             raise errors.NO_SPACE
         if code not in _CONFLICTS:

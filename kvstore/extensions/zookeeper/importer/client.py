@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import logging
 import re
 from collections.abc import Callable
@@ -42,6 +43,8 @@ class ZooKeeperCredentials(NamedTuple):
     cacert: str = ""
     cert: str = ""
     key: str = ""
+    sasl: tuple[str, str] | None = None
+    """The name and password for SASL's DIGEST-MD5."""
 
 
 def parse_ensemble(text: str) -> Ensemble:
@@ -73,8 +76,11 @@ class ZooKeeperClient:
     """
 
     def __init__(self, ensemble: Ensemble, credentials: ZooKeeperCredentials) -> None:
-        """Raises ImportError if kazoo is not installed."""
+        """Raises ImportError if kazoo, or the library that it needs for SASL, is missing."""
         from kazoo import client, exceptions
+
+        if credentials.sasl:
+            importlib.import_module("puresasl")
 
         self.ensemble = ensemble
         self.changed = asyncio.Event()
@@ -95,13 +101,15 @@ class ZooKeeperClient:
         await self._request(self._kazoo.sync_async, "/")
 
     async def _open(self) -> None:
-        digests, cacert, cert, key = self._credentials
-        self._log.text = "no response"
+        digests, cacert, cert, key, sasl = self._credentials
+        self._log.text, self._log.login_failed = "no response", False
         logger = logging.Logger("kazoo", logging.WARNING)
         logger.addHandler(self._log)
         self._kazoo = self._new_client(
             self.ensemble.servers,
             auth_data=[("digest", each) for each in digests],
+            sasl_options=sasl
+            and {"mechanism": "DIGEST-MD5", "username": sasl[0], "password": sasl[1]},
             logger=logger,
             use_ssl=bool(cacert or cert),
             check_hostname=bool(cacert or cert),
@@ -113,11 +121,24 @@ class ZooKeeperClient:
         self._kazoo.start_async()
         deadline = self._loop.time() + limits.ZOOKEEPER_CONNECT_S
         while not self._kazoo.connected:
+            self._check_login()
             if self._loop.time() > deadline:
                 problem = self._log.text
                 await self.close()
                 raise SourceError(f"cannot connect to ZooKeeper at {self.ensemble}: {problem}")
             await asyncio.sleep(0.02)
+
+    def _check_login(self) -> None:
+        if self._log.login_failed:
+            raise SourceError(
+                f"cannot log in to ZooKeeper at {self.ensemble}: it rejected the credentials; "
+                "check the name and password, and whether it expects --source-sasl"
+            )
+
+    @property
+    def zxid(self) -> int:
+        """The highest zxid that the session has seen. After `connect`, it is the ensemble's."""
+        return int(self._kazoo.last_zxid)
 
     async def close(self) -> None:
         """Closes the session, if there is one."""
@@ -172,6 +193,7 @@ class ZooKeeperClient:
         except self._errors.NoAuthError:
             raise AccessDeniedError(path) from None
         except (self._errors.KazooException, TimeoutError) as error:
+            self._check_login()
             raise SourceError(
                 f"cannot read {path} from ZooKeeper at {self.ensemble}: {type(error).__name__}"
             ) from None
@@ -181,7 +203,9 @@ class _LastProblem(logging.Handler):
     """Keeps kazoo's last warning, because its exceptions do not say why a connection failed."""
 
     text = ""
+    login_failed = False
 
     def emit(self, record: logging.LogRecord) -> None:
         cause = record.exc_info and record.exc_info[1]
         self.text = str(cause) if cause else record.getMessage()
+        self.login_failed |= self.text.startswith("AUTH_FAILED")

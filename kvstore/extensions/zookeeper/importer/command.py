@@ -41,6 +41,11 @@ _TTL_MAX_MS = 2**40 - 1
     "--overwrite", is_flag=True, help="Replace the data and ACL of existing nodes that differ."
 )
 @click.option(
+    "--raise-revision",
+    is_flag=True,
+    help="Raise the cluster's revision above ZooKeeper's zxids first. This cannot be undone.",
+)
+@click.option(
     "--exclude", multiple=True, metavar="PATTERN", help="Skip matching subtrees. Repeatable."
 )
 @click.option(
@@ -60,7 +65,7 @@ _TTL_MAX_MS = 2**40 - 1
     default="",
     envvar="KVSTORE_SOURCE_USER",
     metavar="NAME[:PASSWORD]",
-    help="ZooKeeper digest credentials. Prefer setting KVSTORE_SOURCE_USER.",
+    help="ZooKeeper digest or SASL credentials. Prefer setting KVSTORE_SOURCE_USER.",
 )
 @click.option(
     "--source-cacert",
@@ -92,7 +97,12 @@ def import_zookeeper(session: Session, /, servers: str, **options: Any) -> None:
         if not pattern.startswith("/") or pattern.endswith("/"):
             raise bad_args(f"invalid pattern {pattern!r}: expected a path such as /locks/*")
     tree = TreeOptions(
-        options["overwrite"], options["dry_run"], options["exclude"], options["container"], ttls_ms
+        options["overwrite"],
+        options["dry_run"],
+        options["exclude"],
+        options["container"],
+        ttls_ms,
+        options["raise_revision"],
     )
     asyncio.run(_run(session, *parse_source(servers, options), tree))
 
@@ -131,10 +141,16 @@ async def _run(
         except NotSupportedError as error:
             raise CliError(
                 f"cannot import through {error.endpoint or 'this member'}: it does not serve "
-                "ZooKeeper's API; set --endpoints to members that run with --listen-zookeeper",
+                "ZooKeeper's API, or is too old for these options; set --endpoints to upgraded "
+                "members that run with --listen-zookeeper",
                 BAD_FEATURE,
             ) from None
         finally:
+            if copier.raised_to:
+                verb = "would be" if options.dry_run else "is now"
+                print_notes(
+                    f"the revision {verb} at least {copier.raised_to} (zxid {copier.raised_to:#x})"
+                )
             if counts:
                 reporter.report_totals(counts)
     for pattern in sorted(copier.unused_patterns):

@@ -33,8 +33,15 @@ _FILE_OPTIONS = {
     "--source-key": "Private key (PEM) for --source-cert.",
 }
 _CREDENTIAL_OPTIONS: Final = [
-    click.option(name, default="", metavar="FILE", help=text)
-    for name, text in _FILE_OPTIONS.items()
+    click.option(
+        "--source-sasl",
+        is_flag=True,
+        help="Log in to ZooKeeper as --source-user with SASL (DIGEST-MD5) instead of a digest.",
+    ),
+    *(
+        click.option(name, default="", metavar="FILE", help=text)
+        for name, text in _FILE_OPTIONS.items()
+    ),
 ]
 credential_options: Final = with_options(_CREDENTIAL_OPTIONS)
 """Adds the options that only a ZooKeeper source has."""
@@ -66,7 +73,14 @@ class ZooKeeperSourceKind(SourceKind):
         ),
         *_CREDENTIAL_OPTIONS,
     )
-    exclusive = ("services_path", "dubbo_path", "source_digests", "source_cert", "source_key")
+    exclusive = (
+        "services_path",
+        "dubbo_path",
+        "source_sasl",
+        "source_digests",
+        "source_cert",
+        "source_key",
+    )
 
     def __init__(self, url: str, options: dict[str, Any]) -> None:
         from kvstore.extensions.zookeeper.model import DUBBO_PATH, SERVICES_PATH
@@ -98,14 +112,20 @@ def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKe
     except ValueError as error:
         raise bad_args(f"invalid ZooKeeper connection string: {error}") from None
     digests = _read_digests(options["source_digests"]) if options["source_digests"] else []
+    sasl = None
     if options["source_user"]:
         user, password = split_user(options["source_user"], None)
         if not user:
             raise bad_args("--source-user needs a name and a password: NAME:PASSWORD")
-        digests.append(f"{user}:{password}")
+        if options["source_sasl"]:
+            sasl = user, password
+        else:
+            digests.append(f"{user}:{password}")
+    elif options["source_sasl"]:
+        raise bad_args("--source-sasl requires a user; set KVSTORE_SOURCE_USER=NAME:PASSWORD")
     files = [options[f"source_{name}"] for name in ("cacert", "cert", "key")]
     _check_tls(*files)
-    return ensemble, ZooKeeperCredentials(tuple(digests), *files)
+    return ensemble, ZooKeeperCredentials(tuple(digests), *files)._replace(sasl=sasl)
 
 
 def _read_digests(file: str) -> list[str]:
@@ -149,9 +169,9 @@ async def zookeeper_client(
 
     try:
         client = ZooKeeperClient(ensemble, credentials)
-    except ImportError:
+    except ImportError as error:
         raise CliError(
-            "cannot read from ZooKeeper: kazoo is not installed; "
+            f"cannot read from ZooKeeper: {error.name} is not installed; "
             "run: pip install 'kvstore[zookeeper]'",
             BAD_FEATURE,
         ) from None

@@ -1,14 +1,16 @@
 """Copies a ZooKeeper tree into the store, with its ACLs, versions and sequence counters.
 
-The tree is read depth first and written in batches, so memory use does not depend on the total size
-of the data. The member compares each node with what it has, which makes a copy safe to repeat.
+The tree is read depth first and written in batches, so memory use depends on the longest lists of
+children, not on the size of the tree.
+The member compares each node with what it has, which makes a copy safe to repeat.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.agent.importer import limits
@@ -39,6 +41,7 @@ class TreeOptions(NamedTuple):
     containers: Sequence[str] = ()
     """ZooKeeper presents containers and TTL nodes as persistent, so the user names them."""
     ttls_ms: Sequence[tuple[str, int]] = ()
+    raise_revision: bool = False
 
 
 class _SourceNode(NamedTuple):
@@ -64,6 +67,9 @@ class TreeCopier:
         self._report = report
         self._batch: list[_SourceNode] = []
         self._batch_bytes = 0
+        self._max_node_bytes = limits.TREE_NODE_BYTES
+        self.raised_to = 0
+        """The revision that `raise_revision` has requested, if any."""
         self._rejected: set[str] = set()
         self._expiring: dict[str, tuple[str, str]] = {}
         """The outcome and reason of each container and TTL node that was copied as persistent."""
@@ -81,19 +87,32 @@ class TreeCopier:
         root = self._source.ensemble.chroot or "/"
         if not await self._exists(root):
             raise SourceError(f"{root} does not exist in ZooKeeper; check the chroot")
+        await self._raise_revision()  # first, so that no node gets a lower zxid than it had
         for ancestor in _ancestors(root):
             if (node := await self._read(ancestor)) is None:
                 return
             await self._add(node._replace(children=None))
-        pending = [root]
-        while pending:
-            paths = pending[: -limits.ZOOKEEPER_PIPELINE - 1 : -1]
-            del pending[-len(paths) :]
+        pending: list[Iterator[str]] = [iter([root])]
+        while paths := _next_paths(pending):
             for node in filter(None, await asyncio.gather(*map(self._read, paths))):
+                if node.children:
+                    pending.append(map(partial(child_path, node.message.path), node.children))
+                else:
+                    self._set_type(node.message)
                 await self._add(node)
-                pending += [child_path(node.message.path, n) for n in reversed(node.children or ())]
         await self._flush()
         await self._set_node_types()
+        await self._raise_revision()  # the ensemble may have elected a leader meanwhile
+
+    async def _raise_revision(self) -> None:
+        """Starts the next epoch, as a new leader would. Even an idle ensemble uses more zxids of
+        its own epoch, because each session takes two."""
+        if self._options.raise_revision:
+            revision = ((self._source.zxid >> 32) + 1) << 32
+            if not self._options.dry_run:
+                request = pb.RaiseRevisionRequest(revision=revision)
+                await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
+            self.raised_to = revision
 
     async def _exists(self, path: str) -> bool:
         try:
@@ -151,17 +170,21 @@ class TreeCopier:
         ttls = [ms for pattern, ms in self._options.ttls_ms if self._matches(path, [pattern])]
         return ttls[0] if ttls else 0
 
+    def _set_type(self, node: pb.Node) -> None:
+        ttl_ms = self._ttl_ms(node.path)
+        node.container = self._matches(node.path, self._options.containers)
+        node.ttl_ms = 0 if node.container else ttl_ms
+
     async def _add(self, node: _SourceNode) -> None:
         size = node.message.ByteSize()
-        if (
-            len(self._batch) == limits.TREE_BATCH_NODES
-            or self._batch_bytes + size > limits.TREE_BATCH_BYTES
+        if len(self._batch) == limits.TREE_BATCH_NODES or self._batch_bytes + size > min(
+            limits.TREE_BATCH_BYTES, self._max_node_bytes // 2
         ):
             await self._flush()
         if not self._rejected.isdisjoint(_ancestors(node.message.path)):
             return
-        if size > limits.TREE_NODE_BYTES:
-            self._record(node, _too_large(size))
+        if size > self._max_node_bytes:
+            self._record(node, _too_large(size, self._max_node_bytes))
             return
         self._batch.append(node)
         self._batch_bytes += size
@@ -177,6 +200,7 @@ class TreeCopier:
         overwrite, dry_run = self._options.overwrite, self._options.dry_run
         request = pb.ImportNodesRequest(nodes=nodes, overwrite=overwrite, dry_run=dry_run)
         response = await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
+        self._max_node_bytes = response.max_node_bytes or limits.TREE_NODE_BYTES
         return list(response.results)
 
     def _record(self, node: _SourceNode, result: pb.NodeResult) -> None:
@@ -193,7 +217,7 @@ class TreeCopier:
                 if extra != _SYSTEM and not self._matches(extra, self._options.exclude):
                     self._report("extra", extra, "not in ZooKeeper; kept")
         if node.message.container or node.message.ttl_ms:
-            first_outcome, first_reason = self._expiring.pop(path)
+            first_outcome, first_reason = self._expiring.pop(path, (outcome, reason))
             if first_outcome != "unchanged" and outcome not in INCOMPLETE:
                 outcome, reason = first_outcome, first_reason
         else:
@@ -204,17 +228,27 @@ class TreeCopier:
         self._report(outcome, path, reason)
 
     async def _set_node_types(self) -> None:
-        """Marks containers and TTL nodes last, or they could expire before their children exist."""
+        """Sets the types of parents last, or they could expire before their children exist."""
         for path in list(self._expiring):
             if node := await self._read(path):
-                node.message.container = self._matches(path, self._options.containers)
-                node.message.ttl_ms = 0 if node.message.container else self._ttl_ms(path)
+                self._set_type(node.message)
                 await self._add(node._replace(children=None))
         await self._flush()
 
 
-def _too_large(size: int) -> pb.NodeResult:
-    reason = f"{size} bytes exceed the limit of {limits.TREE_NODE_BYTES}"
+def _next_paths(pending: list[Iterator[str]]) -> list[str]:
+    """Takes as many paths from the top of the stack as can be read at once."""
+    paths: list[str] = []
+    while pending and len(paths) < limits.ZOOKEEPER_PIPELINE:
+        if path := next(pending[-1], ""):
+            paths.append(path)
+        else:
+            pending.pop()
+    return paths
+
+
+def _too_large(size: int, limit: int) -> pb.NodeResult:
+    reason = f"{size} bytes exceed the limit of {limit}; raise the members' --max-request-bytes"
     return pb.NodeResult(outcome=pb.NodeResult.REJECTED, reason=reason)
 
 
