@@ -21,10 +21,12 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from kvstore.client import Client
 from kvstore.client.registry import Health, Selection
 from tests.support.builds import environment
-from tests.support.real_zookeeper import Ensemble, four_letter_command, real_zookeeper
+from tests.support.real_zookeeper import SMALL_JVM, Ensemble, four_letter_command, real_zookeeper
 from tests.support.servers import free_ports, make_cluster
 from tests.support.third_party import started
 from tests.support.time_limits import until
+from tests.support.zookeeper_apps import kazoo
+from tests.support.zookeeper_security import PASSWORDS, SUPER_CREDENTIAL, Security
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -272,3 +274,54 @@ def test_following_survives_an_expired_session(
 
 def session_dump(ensemble: Ensemble) -> str:
     return four_letter_command(ensemble.ports[0], "dump")
+
+
+def test_secured_and_large_nodes(tmp_path: Path) -> None:
+    security = Security(tmp_path / "security")
+    source_tls, port, tls_port = free_ports(3)
+    settings = {
+        "authProvider.1": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
+        "secureClientPortAddress": "127.0.0.1",
+        "secureClientPort": source_tls,
+    }
+    options = [*SMALL_JVM, *security.server_options(), "-Djute.maxbuffer=9000000"]
+    limits = ["--zookeeper-max-request-bytes=4000000", "--max-request-bytes=5000000"]
+    operator = [("digest", SUPER_CREDENTIAL)]
+    ann = security.authority.issue("ann")
+    with (
+        real_zookeeper(tmp_path, settings=settings, jvm_options=options) as real,
+        make_cluster(tmp_path, extra=[*security.flags(port, tls_port), *limits]) as cluster,
+        kazoo(real.hosts, auth_data=operator) as source,
+        kazoo(f"127.0.0.1:{port}", auth_data=operator) as here,
+    ):
+        member = Member(cluster.endpoints, "")
+        owners = {"/s/zoe": ("sasl", "zoë"), "/s/cert": ("x509", "CN=ann")}
+        owners |= {"/s/kafka": ("sasl", "kafka/host@REALM"), "/s/bob": ("sasl", "bob")}
+        source.create("/s")
+        for path, owner in owners.items():
+            source.create(path, b"private", [make_acl(*owner, all=True)])
+        denied = dict.fromkeys(owners, "denied")
+        copy = ("import-zookeeper", f"{real.hosts}/s")
+        assert member.run(*copy, code=1)[0] == denied | {"/s": "copied"}
+        for path, (scheme, user) in owners.items():
+            if scheme == "sasl":
+                words = (*copy, "--source-sasl", f"--source-user={user}:{PASSWORDS[user]}")
+            else:
+                words = (copy[0], f"localhost:{source_tls}/s", f"--source-cert={ann.cert}")
+                words += (f"--source-key={ann.key}", f"--source-cacert={security.authority.file}")
+            assert member.run(*words, code=1)[0] == denied | {path: "copied"}
+        _, errors = member.run(*copy, "--source-sasl", "--source-user=ann:mistyped", code=2)
+        assert "rejected the credentials" in errors and "mistyped" not in errors
+
+        for size in (3_900_000, 4_500_000, 8_000_000):
+            source.create(f"/s/{size}", bytes(size))
+        outcomes, _ = member.run(*copy, code=1, KVSTORE_SOURCE_USER=SUPER_CREDENTIAL)
+        assert list(dict(sorted(outcomes.items())).values()) == ["copied", "rejected", "rejected"]
+        source.delete("/s/4500000")
+        source.delete("/s/8000000")
+        # The list of these children exceeds the default jute.maxbuffer.
+        for result in [source.create_async(f"/s/{n:01000}") for n in range(1500)]:
+            result.get()
+        member.run(*copy, "--raise-revision", KVSTORE_SOURCE_USER=SUPER_CREDENTIAL)
+        assert dump(here, "/s") == dump(source, "/s")
+        assert here.exists(f"/s/{0:01000}").czxid > source.last_zxid

@@ -102,6 +102,8 @@ class ZooKeeperClient:
 
     async def _open(self) -> None:
         digests, cacert, cert, key, sasl = self._credentials
+        # pure-sasl negotiates no charset, so servers expect DIGEST-MD5's default.
+        user, password = (text.encode("latin-1", "replace") for text in sasl or ("", ""))
         self._log.text, self._log.login_failed = "no response", False
         logger = logging.Logger("kazoo", logging.WARNING)
         logger.addHandler(self._log)
@@ -109,7 +111,7 @@ class ZooKeeperClient:
             self.ensemble.servers,
             auth_data=[("digest", each) for each in digests],
             sasl_options=sasl
-            and {"mechanism": "DIGEST-MD5", "username": sasl[0], "password": sasl[1]},
+            and {"mechanism": "DIGEST-MD5", "username": user, "password": password},
             logger=logger,
             use_ssl=bool(cacert or cert),
             check_hostname=bool(cacert or cert),

@@ -140,6 +140,19 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
 
 
 @on_loop
+async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
+    source: Any = Source({"/": b"", "/a": b""})
+    source.zxid = 0x5_0000_1234
+    async with member(tmp_path) as (tree, address):
+        await copy(source, address, raise_revision=True, dry_run=True)
+        assert tree.node.revision < 100 and "raise-revision" not in tree.node.machine.features
+        for _ in range(2):
+            await copy(source, address, raise_revision=True)
+            node = await tree.read(lambda view: view.get("/a"))
+            assert node and node.stat.czxid == tree.node.revision == 0x6_0000_0001
+
+
+@on_loop
 async def test_concurrent_write_is_not_overwritten(tmp_path: Path) -> None:
     source = Source({"/a": b"", "/a/b": b"source", "/other": b""}, "/a/b")
     async with member(tmp_path) as (tree, address):
@@ -194,6 +207,7 @@ def test_connect_string_is_normalized() -> None:
         ("import-zookeeper http://zk", "expected HOST:PORT"),
         ("import-zookeeper zk:65536", "expected HOST:PORT"),
         ("import-zookeeper zk/a//b", "empty or relative segment"),
+        ("import-zookeeper zk --source-sasl", "requires a user"),
         ("import-zookeeper zk --ttl=/a", "expected PATTERN=DURATION"),
         ("import-zookeeper zk --container=locks", "invalid pattern 'locks'"),
         ("import-zookeeper zk --source-digests=missing", "cannot read --source-digests"),

@@ -1,3 +1,4 @@
+import java.io.File;
 import java.util.List;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
@@ -10,8 +11,8 @@ import org.apache.zookeeper.data.ACL;
 import org.apache.zookeeper.data.Stat;
 
 /**
- * Creates private sequential nodes under a lock until it is terminated, without retries. Prints
- * "ok PATH ZXID TIME" or "failed REASON" for each. Argument: the connect string.
+ * Creates private sequential nodes under a lock until a file exists, without retries. Prints
+ * "ok PATH ZXID TIME" or "failed REASON" for each. Arguments: the connect string and the file.
  */
 public class TakeOrders implements ACLProvider {
   public List<ACL> getDefaultAcl() { return ZooDefs.Ids.CREATOR_ALL_ACL; }
@@ -23,8 +24,9 @@ public class TakeOrders implements ACLProvider {
         .aclProvider(new TakeOrders()).retryPolicy(new RetryNTimes(0, 0)).build();
     client.start();
     client.blockUntilConnected();
+    if (client.checkExists().forPath("/curator") == null) client.create().forPath("/curator");
     InterProcessMutex lock = new InterProcessMutex(client, "/curator/lock");
-    while (true) {
+    while (!new File(args[1]).exists()) {
       try {
         Stat stat = new Stat();
         lock.acquire();
@@ -40,5 +42,6 @@ public class TakeOrders implements ACLProvider {
       }
       Thread.sleep(20);
     }
+    client.close();
   }
 }
