@@ -103,13 +103,14 @@ class CertificateAuthority:
         *,
         days: float = 2,
         uses: Sequence[x509.ObjectIdentifier] = _BOTH,
+        subject: x509.Name | None = None,
     ) -> IssuedCertificate:
         """Issues a client and server certificate. A negative `days` makes it expired."""
         key = ec.generate_private_key(ec.SECP256R1())
         extensions: list[x509.ExtensionType] = [x509.ExtendedKeyUsage(uses)]
         if hosts:
             extensions.append(x509.SubjectAlternativeName([_host(each) for each in hosts]))
-        certificate = self._sign(_name(common_name), key, extensions, days)
+        certificate = self._sign(subject or _name(common_name), key, extensions, days)
         stem = self.directory / f"{common_name or 'nameless'}-{next(_numbers)}"
         issued = IssuedCertificate(stem.with_suffix(".pem"), stem.with_suffix(".key"), certificate)
         chain = [certificate, *([self.certificate] if self.parent else [])]

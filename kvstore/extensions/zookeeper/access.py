@@ -1,8 +1,8 @@
 """Maps ZooKeeper connections to kvstore users, and keeps their permissions current.
 
-A connection acts as the user of its login (`addauth digest user:password`), or else of its client
-certificate, or else as --zookeeper-user. Permissions must cover the whole key prefix, because one
-operation touches several keys. ZooKeeper's ACLs apply in addition.
+A connection acts as the user of its login (`addauth digest user:password`), or else of its SASL
+name, or else of its client certificate, or else as --zookeeper-user. Permissions must cover the
+whole key prefix, because one operation touches several keys. ZooKeeper's ACLs apply in addition.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class AccessPolicy:
         self.node = node
         self.authenticator = api.authenticator
         self.prefix = settings.prefix
+        self.required_schemes = settings.required_schemes
         self.default = Principal(AuthMethod.CERTIFICATE, settings.user) if settings.user else None
         self._end = prefix_end(settings.prefix)
         self.logins = Logins(api)
@@ -81,7 +82,8 @@ class AccessPolicy:
         if principal is None:
             reason = (
                 "it has no user, or its password is wrong; log in with `addauth digest "
-                "USER:PASSWORD` or a client certificate, or set --zookeeper-user"
+                "USER:PASSWORD` or a client certificate, grant the prefix to a user with its SASL "
+                "name, or set --zookeeper-user"
             )
         else:
             prefix = self.prefix.decode(errors="replace")
@@ -101,6 +103,9 @@ class ConnectionAccess:
         self._user = policy.default
         if certificate_user is not None:
             self._user = Principal(AuthMethod.CERTIFICATE, certificate_user)
+        self._sasl_user: Principal | None = None
+        self.has_subject = False
+        """Whether the client has an `x509` identity."""
         self._unverified = False
         """Whether credentials were accepted without a check, because authentication was off."""
         self.principal: Principal | None = None
@@ -110,6 +115,13 @@ class ConnectionAccess:
         """The digest credentials that have not been tried as a login yet."""
         self.update()
 
+    @property
+    def admitted(self) -> bool:
+        """Whether the client has satisfied --zookeeper-require-auth."""
+        schemes = self._policy.required_schemes
+        identities = {"sasl": self._sasl_user, "x509": self.has_subject}
+        return not schemes or any(identities[scheme] for scheme in schemes)
+
     def update(self) -> bool:
         """Recomputes the permissions. Returns false if the connection must be closed.
 
@@ -117,11 +129,25 @@ class ConnectionAccess:
         """
         enabled, could_read = self._policy.enabled, self.may_read
         self.principal = self._user if enabled else None
-        if enabled and self._unverified:
+        has_login = self._user is not None and self._user.method != AuthMethod.CERTIFICATE
+        sasl_user = self._sasl_user if enabled and not has_login else None
+        if sasl_user and self._policy.permissions(sasl_user)[0]:
+            self.principal = sasl_user
+        if (enabled and self._unverified) or not self.admitted:
             self.may_read = self.may_write = False
         else:
             self.may_read, self.may_write = self._policy.permissions(self.principal)
         return self.may_read or not could_read
+
+    def sasl_finished(self, user: str, accepted: bool) -> None:
+        """Records the result of SASL authentication, for the next `update`."""
+        if accepted:
+            # As with a certificate, the member vouches for the name, and no stored password does.
+            self._sasl_user = Principal(AuthMethod.CERTIFICATE, user)
+        if (log := self._policy.authenticator.audit_log) is not None:
+            log.record(
+                LOGIN, (API, self._peer, user, "sasl"), "sasl", OK if accepted else DENIED, {}
+            )
 
     def add_credentials(self, credentials: bytes) -> None:
         """Keeps digest credentials for `log_in`, if authentication is enabled."""
@@ -176,7 +202,9 @@ class ConnectionAccess:
         policy = self._policy
         if (log := policy.authenticator.audit_log) is not None:
             actor = actor_of(auditing.API, self._peer, self.principal)
-            if self.principal is not None and self.principal is policy.default:
+            if self._sasl_user and self.principal in (None, policy.default, self._sasl_user):
+                actor = (*actor[:2], self._sasl_user.user, "sasl")
+            elif self.principal is not None and self.principal is policy.default:
                 actor = (*actor[:3], "none")
             auditing.record(log, actor, policy.prefix, request, code, zxid, paths, session_id)
 

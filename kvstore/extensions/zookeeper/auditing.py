@@ -22,6 +22,7 @@ _MODES: Final = {each.value: each.name.lower() for each in CreateMode}
 _RESULTS: Final[dict[int, str]] = {
     Code.OK: OK,
     Code.NO_AUTH: DENIED,
+    Code.SESSION_CLOSED_REQUIRE_SASL: DENIED,
     Code.CONNECTION_LOSS: UNKNOWN,
     Code.OPERATION_TIMEOUT: UNKNOWN,
 }

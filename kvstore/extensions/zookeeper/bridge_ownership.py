@@ -17,7 +17,15 @@ from kvstore.extensions.zookeeper.bridge_nodes import BridgeContext, is_imported
 from kvstore.extensions.zookeeper.model import curator_names
 from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
-from kvstore.store.statemachine.znodes import Create, CreateMode, Delete, Perm, SetAcl, permits
+from kvstore.store.statemachine.znodes import (
+    Create,
+    CreateMode,
+    Delete,
+    Perm,
+    SetAcl,
+    SetData,
+    permits,
+)
 
 if TYPE_CHECKING:
     from kvstore.model.instances import Instance
@@ -84,7 +92,8 @@ class Ownership:
         directory, _, id_ = operation.path.removeprefix(self._base).partition("/")
         service = self._service(directory)
         outsiders = self._access().outsiders(service)
-        if not outsiders or not isinstance(operation, Create | Delete | SetAcl):
+        # A published node's ACL does not stop the setData of a super user.
+        if not outsiders or not isinstance(operation, Create | Delete | SetAcl | SetData):
             return False
         is_namespaced = service.namespace != DEFAULT_NAMESPACE
         in_use = directory in directories(service)

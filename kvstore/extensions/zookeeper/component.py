@@ -6,24 +6,35 @@ import contextlib
 import importlib
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
+from kvstore.base.request_budget import SMALL_BYTES
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
+from kvstore.extensions.zookeeper.identities import jaas_users
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.server.binding import tls_wrapper
 from kvstore.server.component import Component, ComponentContext
-from kvstore.server.settings import Settings, reject_if
+from kvstore.server.settings import Settings, UsageError, reject_if
 
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")
 _TIMEOUT_MAX_S: Final = 24 * 3600
+_REQUEST_BYTES_MAX: Final = 15 * 1024 * 1024
+"""With its ACL, a node of this size stays within the state machine's `WRITE_BYTES_MAX`."""
+_ENTRY_OVERHEAD_BYTES: Final = 256 * 1024
+"""What a log entry can add to a request, mostly the connection's identities."""
+_SUPER_DIGEST: Final = re.compile(r"[^:]*:[A-Za-z0-9+/]{27}=")
+_SUPER_SUBJECT: Final = re.compile(
+    r"((CN?|L|ST|STREET|OU?|UID|DC|[0-9.]+)=(?! )(\\.|[^,+=\\])*([,+](?!$)|$))+"
+)
 
 
 def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | None:
@@ -71,13 +82,105 @@ def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | Non
             f"{origin(_FLAG)} is set without automatic compaction, and ZooKeeper's clients never "
             "compact, so old revisions will fill the store; set --auto-compaction-retention=1h"
         )
-    user = settings.text("zookeeper-user")
+    user, passwords = settings.text("zookeeper-user"), _sasl_passwords(settings)
     # A restarted member imports this to apply its log while a thread loads the listener. Two
     # threads that import one package deadlock and fail, so load it before the member starts.
     importlib.import_module("kvstore.store.statemachine.znodes.commands")
     return partial(
         _component,
-        ZooKeeperSettings(os.fsencode(prefix), path, user, int(min_s * 1000), int(max_s * 1000)),
+        ZooKeeperSettings(
+            os.fsencode(prefix),
+            path,
+            user,
+            int(min_s * 1000),
+            int(max_s * 1000),
+            _max_request_bytes(settings),
+            passwords,
+            _required_schemes(settings),
+            _super_users(settings, passwords),
+        ),
+    )
+
+
+def _max_request_bytes(settings: Settings) -> int:
+    flag = "zookeeper-max-request-bytes"
+    size, store_limit = settings.int(flag), settings.int("max-request-bytes")
+    reject_if(
+        not SMALL_BYTES <= size <= _REQUEST_BYTES_MAX,
+        f"{settings.origin(flag)} is {size}, but must be from {SMALL_BYTES} to "
+        f"{_REQUEST_BYTES_MAX}",
+    )
+    needed = size + _ENTRY_OVERHEAD_BYTES
+    reject_if(
+        size != ZooKeeperSettings().max_request_bytes and store_limit < needed,
+        f"{settings.origin(flag)} is {size}, but the store accepts only {store_limit} bytes "
+        f"including overhead; set --max-request-bytes={needed} or more",
+    )
+    return size
+
+
+def _sasl_passwords(settings: Settings) -> dict[str, str]:
+    path = settings.text("zookeeper-jaas-file")
+    try:
+        return jaas_users(Path(path).read_text("utf-8-sig")) if path else {}
+    except (OSError, ValueError) as error:
+        reason = "invalid encoding; save it as UTF-8" if isinstance(error, UnicodeError) else error
+        origin = settings.origin("zookeeper-jaas-file")
+        raise UsageError(f"cannot use {origin} {path}: {reason}") from None
+
+
+def _required_schemes(settings: Settings) -> tuple[str, ...]:
+    flag, has_sasl = "zookeeper-require-auth", bool(settings.text("zookeeper-jaas-file"))
+    # A JAAS file does not show whether its ensemble required SASL, so assume that it did.
+    schemes = settings.list(flag) or (("sasl",) if has_sasl else ())
+    if schemes == ("none",):
+        return ()
+    reject_if(
+        set(schemes) - {"sasl", "x509"},
+        f"{settings.origin(flag)} is {','.join(schemes)!r:.100}; use sasl, x509, both, or none",
+    )
+    reject_if(
+        "sasl" in schemes and not has_sasl,
+        f"{settings.origin(flag)} includes sasl, but there are no users; set --zookeeper-jaas-file",
+    )
+    if "x509" in schemes:
+        _require_certificates(settings, flag)
+    return schemes
+
+
+def _super_users(settings: Settings, sasl_users: Collection[str]) -> frozenset[tuple[str, str]]:
+    identities = []
+    if digest := settings.text(flag := "zookeeper-super-digest"):
+        reject_if(
+            not _SUPER_DIGEST.fullmatch(digest),
+            f"{settings.origin(flag)} is not USER:HASH; the hash is the SHA-1 of USER:PASSWORD in "
+            "base64, as in ZooKeeper's superDigest",
+        )
+        identities.append(("digest", digest))
+    for user in settings.list(flag := "zookeeper-sasl-super-users"):
+        reject_if(
+            user not in sasl_users,
+            f"{settings.origin(flag)} names the unknown user {user!r:.100}; add it to "
+            "--zookeeper-jaas-file",
+        )
+        identities.append(("sasl", user))
+    if subject := settings.text(flag := "zookeeper-x509-super-user"):
+        reject_if(
+            not _SUPER_SUBJECT.fullmatch(subject),
+            f"{settings.origin(flag)} is {subject!r:.200}, which no certificate matches; write the "
+            "subject as zkCli's whoami prints it, such as CN=admin,O=Example",
+        )
+        _require_certificates(settings, flag)
+        identities.append(("x509", subject))
+    return frozenset(identities)
+
+
+def _require_certificates(settings: Settings, flag: str) -> None:
+    has_tls = any(url.lower().startswith(("https:", "unixs:")) for url in settings.list(_FLAG))
+    reject_if(
+        not (has_tls and (settings.text("trusted-ca-file") or settings.flag("client-cert-auth"))),
+        f"{settings.origin(flag)} needs client certificates; add an https:// address to --{_FLAG}, "
+        "and set --trusted-ca-file",
     )
 
 
@@ -99,7 +202,11 @@ async def _serving(
     node = context.node
     async with contextlib.AsyncExitStack() as stack:
         server = ZooKeeperServer(
-            node, settings.prefix, settings.min_timeout_ms, settings.max_timeout_ms
+            node,
+            settings.prefix,
+            settings.min_timeout_ms,
+            settings.max_timeout_ms,
+            settings=settings,
         )
         server.start()
         stack.push_async_callback(server.stop)

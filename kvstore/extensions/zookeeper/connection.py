@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol, cast
 from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.access import AccessPolicy, ConnectionAccess
+from kvstore.extensions.zookeeper.identities import x509_id
 from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
 from kvstore.extensions.zookeeper.messages import AddAuth, OpCode, Unsupported
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
@@ -21,8 +22,6 @@ from kvstore.security.settings import certificate_user
 from kvstore.store.node.users import Principal
 
 _LOG = logging.getLogger(__name__)
-FRAME_BYTES_MAX: Final = 0xFFFFF
-"""ZooKeeper's default for `jute.maxbuffer`."""
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The time to send the connect request and, if one is required, a login."""
 _CREDENTIALS_GAP_S: Final = 0.5
@@ -30,8 +29,6 @@ _CREDENTIALS_GAP_S: Final = 0.5
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
 _REMEDIES: Final[dict[int, str]] = {
-    OpCode.SASL: "SASL is not supported; remove the client's JAAS configuration, and log in with "
-    "`addauth digest USER:PASSWORD` or a client certificate",
     OpCode.RECONFIG: "reconfig is not supported; use `kvstore member add` and `member remove`",
 }
 
@@ -97,9 +94,17 @@ class Connection(asyncio.Protocol):
         name = transport.get_extra_info("peername")
         if isinstance(name, tuple):
             self.address, self.port = str(name[0]).removeprefix("::ffff:"), name[1]
-        self.certificate_name = certificate_user(transport)
+        if transport.get_extra_info("peercert"):  # Empty unless it has been verified.
+            try:
+                certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+                self.certificate_name = x509_id(certificate) or None
+            except ValueError:
+                self.warn("certificate is not valid DER, and so gives no x509 identity; reissue it")
         policy = self._listener.policy
-        self._access = ConnectionAccess(policy, peer_name(self._transport), self.certificate_name)
+        self._access = ConnectionAccess(
+            policy, peer_name(self._transport), certificate_user(transport)
+        )
+        self._access.has_subject = bool(self.certificate_name)
         if policy.authenticator.audit_log is not None:
             self.audit = self._access.record
         self.update_access()
@@ -212,8 +217,11 @@ class Connection(asyncio.Protocol):
             if self._task is None:
                 self._start(self._run_command(word.decode()))
             return False
-        if length > FRAME_BYTES_MAX:
-            self._drop("too_large", f"request has {length} bytes; the limit is {FRAME_BYTES_MAX}")
+        if length > (limit := self._listener.server.settings.max_request_bytes):
+            self._drop(
+                "too_large",
+                f"request has {length} bytes; the limit is {limit} (--zookeeper-max-request-bytes)",
+            )
             return False
         return self.may_read
 
@@ -231,7 +239,7 @@ class Connection(asyncio.Protocol):
             self._access.add_credentials(request[1])
             self._credentials_at = monotonic()
         if type(request) is Unsupported and request.opcode in _REMEDIES:
-            self._listener.warn(self.address, _REMEDIES[request.opcode])
+            self.warn(_REMEDIES[request.opcode])
         elif not self._sampled_xid and xid > 0:
             self._sampled_xid, self._sampled_at = frame[:4], monotonic()
         self._session.request(xid, request, len(frame))
@@ -267,7 +275,7 @@ class Connection(asyncio.Protocol):
         established = self._session is not None and self.may_read
         working = self._task is not None and not self._task.done()
         if (self._closed or not (established or working)) and now > self._handshake_deadline:
-            if self._session is not None and not self.may_read:
+            if self._session is not None and self._access.admitted and not self.may_read:
                 self._listener.policy.warn(self.address, self.principal)
             self._drop("timeout")
         elif self._waiting_since and now - self._waiting_since > read_timeout_s(len(self._input)):
@@ -315,11 +323,15 @@ class Connection(asyncio.Protocol):
         self._output.clear()
         self._transport.abort()
 
+    def warn(self, message: str) -> None:
+        """Logs a problem with this client, at a limited rate."""
+        self._listener.warn(self.address, message)
+
     def _drop(self, reason: str, message: str = "") -> None:
         if not self._closed:
             self._metrics.dropped[reason] += 1
             if message:
-                self._listener.warn(self.address, f"closing the connection: {message}")
+                self.warn(f"closing the connection: {message}")
         self.abort()
 
     # ---- logins and commands -------------------------------------------------------------
@@ -334,6 +346,11 @@ class Connection(asyncio.Protocol):
             self._drop("denied")
         elif self._input:
             self._schedule()
+
+    def sasl_finished(self, user: str, accepted: bool) -> None:
+        """Records the result of SASL authentication, and updates the permissions."""
+        self._access.sasl_finished(user, accepted)
+        self.update_access()
 
     def _awaits_login(self, at: int, length: int) -> bool:
         """Returns whether the frame at `at` must wait until earlier credentials are verified."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
@@ -40,6 +41,50 @@ ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
         is_extension=True,
     ),
     implemented(
+        "zookeeper-jaas-file",
+        FlagType.TEXT,
+        "",
+        "Path to ZooKeeper's JAAS file, whose Server section lists the users for SASL DIGEST-MD5.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-require-auth",
+        FlagType.LIST,
+        "",
+        "Admit only ZooKeeper clients that authenticate with one of these schemes: sasl or x509. "
+        "The value none admits all. The default is sasl with --zookeeper-jaas-file, or else none.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-super-digest",
+        FlagType.TEXT,
+        "",
+        "Digest identity to which ZooKeeper's ACLs do not apply, as USER:HASH.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-sasl-super-users",
+        FlagType.LIST,
+        "",
+        "SASL users to which ZooKeeper's ACLs do not apply.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-x509-super-user",
+        FlagType.TEXT,
+        "",
+        "Certificate subject to which ZooKeeper's ACLs do not apply, such as CN=admin,O=Example.",
+        is_extension=True,
+    ),
+    implemented(
+        "zookeeper-max-request-bytes",
+        FlagType.INT,
+        "1048575",
+        "Maximum size of a ZooKeeper request in bytes, like jute.maxbuffer. --max-request-bytes "
+        "must be at least 256 KiB larger.",
+        is_extension=True,
+    ),
+    implemented(
         "zookeeper-min-session-timeout",
         FlagType.DURATION,
         "4s",
@@ -67,3 +112,9 @@ class ZooKeeperSettings:
     """The user of connections without a login or client certificate, or "" for none."""
     min_timeout_ms: int = 4000
     max_timeout_ms: int = 40_000
+    max_request_bytes: int = 0xFFFFF
+    sasl_passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
+    required_schemes: tuple[str, ...] = ()
+    """A client needs an identity in one of these schemes, unless there are none."""
+    super_users: frozenset[tuple[str, str]] = field(default=frozenset(), repr=False)
+    """The scheme and ID of each identity to which ACLs do not apply."""

@@ -28,6 +28,7 @@ from kvstore.extensions.zookeeper.messages import (
     OpCode,
     Ping,
     Request,
+    Sasl,
     SetWatches,
     Sync,
     Unsupported,
@@ -191,6 +192,7 @@ _REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
     OpCode.CHECK_WATCHES: lambda r: CheckWatches(r.string(), r.integer(), False),
     OpCode.REMOVE_WATCHES: lambda r: CheckWatches(r.string(), r.integer(), True),
     OpCode.AUTH: _add_auth,
+    OpCode.SASL: lambda r: Sasl(r.buffer() or b""),
     OpCode.PING: lambda _: Ping(),
     OpCode.CLOSE_SESSION: lambda _: CloseSession(),
     OpCode.WHO_AM_I: lambda _: WhoAmI(),
@@ -257,6 +259,11 @@ def string_body(text: str) -> bytes:
     """For sync."""
     data = text.encode()
     return _INT.pack(len(data)) + data
+
+
+def token_body(token: bytes | None) -> bytes:
+    """For SASL, also if it fails: Java's client ignores the code, and fails on a null token."""
+    return _buffer(token)
 
 
 def stat_body(stat: Stat) -> bytes:

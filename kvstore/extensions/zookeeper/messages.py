@@ -158,6 +158,12 @@ class AddAuth(NamedTuple):
     credentials: bytes
 
 
+class Sasl(NamedTuple):
+    """One step of SASL authentication."""
+
+    token: bytes
+
+
 class Ping(NamedTuple):
     """Keeps the session alive."""
 
@@ -171,7 +177,7 @@ class WhoAmI(NamedTuple):
 
 
 class Unsupported(NamedTuple):
-    """SASL, reconfig or an unknown request type."""
+    """A reconfig or an unknown request type."""
 
     opcode: int
 
@@ -191,6 +197,7 @@ Request = (
     | AddWatch
     | CheckWatches
     | AddAuth
+    | Sasl
     | Ping
     | CloseSession
     | WhoAmI

@@ -22,6 +22,7 @@ MAX_QUEUED_REQUESTS: Final = 2048
 MAX_QUEUED_BYTES: Final = 2 * 1024 * 1024
 """At either limit, the member stops reading from the connection."""
 MAX_UNREAD_EVENT_BYTES: Final = 16 * 1024 * 1024
+_DENIALS: Final = frozenset((Code.NO_AUTH, Code.SESSION_CLOSED_REQUIRE_SASL))
 
 
 class Client(Protocol):
@@ -32,7 +33,8 @@ class Client(Protocol):
         """The client's IP address."""
 
     @property
-    def certificate_name(self) -> str | None: ...
+    def certificate_name(self) -> str | None:
+        """The subject of the client's verified certificate."""
 
     @property
     def principal(self) -> Principal | None: ...
@@ -46,6 +48,12 @@ class Client(Protocol):
     @property
     def audit(self) -> Callable[[Request, int, int, Sequence[str], int], None] | None:
         """Records a request with its error code, its zxid and the paths that it created."""
+
+    def sasl_finished(self, user: str, accepted: bool) -> None:
+        """Records the result of SASL authentication, and updates the permissions."""
+
+    def warn(self, message: str) -> None:
+        """Logs why a request fails, which ZooKeeper's error codes cannot express."""
 
     def send(self, data: bytes) -> None: ...
 
@@ -219,7 +227,7 @@ class Pipeline(ABC):
         self.queued_bytes -= size
         if zxid is None:
             zxid = self._tree.revision
-        if code == Code.NO_AUTH and (audit := self.client.audit) is not None:
+        if code in _DENIALS and (audit := self.client.audit) is not None:
             audit(request, code, zxid, (), 0)
         self.client.send(jute.response(xid, zxid, code, body))
 

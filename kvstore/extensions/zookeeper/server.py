@@ -15,6 +15,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.pipeline import Client
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
@@ -39,7 +40,9 @@ class ZooKeeperServer:
         min_timeout_ms: int = 4000,
         max_timeout_ms: int = 40000,
         scan_interval_s: float = SCAN_INTERVAL_S,
+        settings: ZooKeeperSettings | None = None,
     ) -> None:
+        self.settings = settings or ZooKeeperSettings()
         self.min_timeout_ms = min_timeout_ms
         self.max_timeout_ms = max_timeout_ms
         self.tree = Tree(node, prefix)
@@ -57,11 +60,12 @@ class ZooKeeperServer:
 
     def start(self) -> None:
         """Starts the background work."""
-        tree = self.tree
+        tree, settings = self.tree, self.settings
         tree.on_session = self._session_changed
         tree.on_caught_up = self._resume
         tree.subscribe(self._deliver)
-        tree.start()
+        is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
+        tree.start(with_security=bool(is_secured))
         self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
 
     async def stop(self) -> None:

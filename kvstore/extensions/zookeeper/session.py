@@ -11,7 +11,6 @@ epoch, so an entry of the old connection that is still in flight has no effect a
 from __future__ import annotations
 
 import asyncio
-import base64
 import hashlib
 import hmac
 import logging
@@ -25,6 +24,8 @@ from typing import Any, Final, Protocol
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
+from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, digest_id
 from kvstore.extensions.zookeeper.messages import (
     AddAuth,
     CloseSession,
@@ -34,6 +35,7 @@ from kvstore.extensions.zookeeper.messages import (
     OpCode,
     Ping,
     Request,
+    Sasl,
     SetWatches,
     Sync,
     Unsupported,
@@ -49,12 +51,13 @@ from kvstore.extensions.zookeeper.reads import (
     split_watches,
 )
 from kvstore.extensions.zookeeper.reaper import Reaper
-from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.extensions.zookeeper.tree import Tree, acl_of
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
 from kvstore.store.node.limits import SLICE_S
 from kvstore.store.node.node import CommandKind
 from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, Job, StateView
 from kvstore.store.statemachine.znodes import (
+    SUPER,
     Code,
     EventType,
     Identity,
@@ -66,11 +69,13 @@ from kvstore.store.statemachine.znodes import (
     close_session_payload,
     move_session_payload,
     open_session_payload,
+    parent_of,
     read_outcome,
     read_outcomes,
     write_cost,
     writes_payload,
 )
+from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
 
 MAX_STEP_REQUESTS: Final = 256
 MAX_STEP_BYTES: Final = 128 * 1024
@@ -78,6 +83,7 @@ MAX_STEP_BYTES: Final = 128 * 1024
 MAX_WATCH_BYTES: Final = 128 * 1024 * 1024
 MAX_IDENTITIES: Final = 32
 MAX_CREDENTIAL_BYTES: Final = 4096
+_SLICE_PATHS: Final = 64
 _PASSWORD_BYTES: Final = 16
 _RENEWAL_DELAY_S: Final = 0.5
 """The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
@@ -103,6 +109,7 @@ class WritePolicy(Protocol):
 class SessionHost(Protocol):
     """What the connections of one member share."""
 
+    settings: ZooKeeperSettings
     tree: Tree
     reaper: Reaper
     write_policy: WritePolicy | None
@@ -125,6 +132,19 @@ def _operations(request: Any) -> Sequence[Operation]:
     return (request.operation,) if type(request) is Write else request.operations
 
 
+def _has_x509_acl(operations: Sequence[Operation], tree: TreeView) -> Job[bool]:
+    """Returns whether an `x509` entry applies to one of the operations. `make-mirror` and
+    `snapshot restore-prefix` copy such entries without enabling their feature."""
+    paths = {path for each in operations for path in (each.path, parent_of(each.path))}
+    for at, path in enumerate(paths, 1):
+        node = tree.get(path)
+        if node is not None and any(entry.scheme == "x509" for entry in node.acl):
+            return True
+        if at % _SLICE_PATHS == 0:
+            yield
+    return False
+
+
 class Session(Pipeline):
     """One connection of a session."""
 
@@ -134,8 +154,9 @@ class Session(Pipeline):
         self.epoch = 0
         """The revision at which this connection took over the session, or 0 before that."""
         self.identities = [Identity("ip", client.address)]
-        if client.certificate_name is not None:
-            self.identities.append(Identity("x509", client.certificate_name))
+        self._admitted = not host.settings.required_schemes
+        """Whether the client has satisfied --zookeeper-require-auth."""
+        self._sasl = SaslExchange(host.settings.sasl_passwords)
         self.closing = False
         """Whether the client's closeSession is being replicated."""
         self.active_at = self.renewed_at = host.tree.node.clock()
@@ -198,6 +219,10 @@ class Session(Pipeline):
 
     async def _handshake(self, request: ConnectRequest) -> None:
         host, node, tree = self._host, self._node, self._tree
+        subject = self.client.certificate_name
+        if subject and not await self._add_identity(Identity("x509", subject)):
+            self.close("authentication failed")
+            return
         timeout_ms = min(max(request.timeout_ms, host.min_timeout_ms), host.max_timeout_ms)
         ttl_s = max(
             math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S), node.machine.config.min_lease_ttl_s
@@ -293,6 +318,17 @@ class Session(Pipeline):
         kind, client = type(request), self.client
         if not self.epoch and client.may_read and kind is not AddAuth:
             self._take_over(lambda: None)
+        elif kind is AddAuth:
+            self._spawn(self._add_auth(request))
+        elif kind is Sasl:
+            self._spawn(self._continue_sasl(request.token))
+        elif not self._admitted:
+            schemes = " or ".join(self._host.settings.required_schemes)
+            client.warn(
+                f"denied a request without {schemes} authentication; give the client credentials, "
+                "or set --zookeeper-require-auth=none"
+            )
+            self._fail_auth(Code.SESSION_CLOSED_REQUIRE_SASL)
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
                 self._spawn(self._deny(self._node.users.state))
@@ -302,8 +338,6 @@ class Session(Pipeline):
                 self._write()
         elif kind is Ping:
             self._respond()
-        elif kind is AddAuth:
-            self._add_auth(request)
         elif kind is WhoAmI:
             users = [
                 Identity(scheme, name.partition(":")[0] if scheme == "digest" else name)
@@ -343,11 +377,7 @@ class Session(Pipeline):
         if opcode == OpCode.RECONFIG:
             self._respond(Code.RECONFIG_DISABLED)
             return
-        if opcode == OpCode.SASL:
-            # Java's client ignores the code, and fails because the token is null.
-            self._respond(Code.AUTH_FAILED, jute.int_body(-1))
-        else:
-            self._respond(Code.UNIMPLEMENTED, zxid=0)
+        self._respond(Code.UNIMPLEMENTED, zxid=0)
         self.close(f"request type {opcode} is not supported")
 
     def _read(self, *, synced: bool) -> None:
@@ -458,6 +488,28 @@ class Session(Pipeline):
                 return
             cost += own_cost
             writes.append(request)
+        if not self._tree.security_enabled:
+            operations = [each for write in writes for each in _operations(write)]
+            schemes = {entry.scheme for entry in acl_of(operations)}
+            if self.client.certificate_name or not schemes.isdisjoint(GATED_SCHEMES):
+                is_gated = not schemes.isdisjoint(("auth", *GATED_SCHEMES))
+                self._spawn(self._negotiate(writes, operations, is_gated))
+                return
+        self._propose(writes)
+
+    async def _negotiate(
+        self, writes: list[Request], operations: list[Operation], is_gated: bool
+    ) -> None:
+        """Enables the `sasl` and `x509` schemes before writes that need them. If that fails, the
+        writes have the results that they have in older versions."""
+        if not is_gated:
+            is_gated = await self._tree.scan(partial(_has_x509_acl, operations))
+        if is_gated and (problem := await self._tree.enable_security()):
+            self.client.warn(f"ACL schemes sasl and x509 are not available yet: {problem}")
+        self._complete(lambda: self._propose(writes))
+
+    def _propose(self, writes: list[Request]) -> None:
+        node = self._node
 
         def done(result: ApplyResult | None, error: EtcdError | None) -> None:
             if result is not None:
@@ -514,29 +566,6 @@ class Session(Pipeline):
         if code and code in (Code.SESSION_EXPIRED, Code.SESSION_MOVED):
             self.close("the session has expired or moved")
 
-    def _add_auth(self, request: AddAuth) -> None:
-        scheme, credentials = request
-
-        def finish(accepted: bool) -> None:
-            if not accepted:
-                self._respond(Code.AUTH_FAILED, zxid=0)
-                self.close("authentication failed")
-                return
-            if scheme == "digest":
-                text = credentials.decode("utf-8", "replace")
-                digest = hashlib.sha1(text.encode(), usedforsecurity=False).digest()
-                name = f"{text.partition(':')[0]}:{base64.b64encode(digest).decode()}"
-                if Identity(scheme, name) not in self.identities:
-                    self.identities.append(Identity(scheme, name))
-            self._respond(zxid=0)
-
-        if scheme != "digest":
-            finish(any(identity.scheme == scheme for identity in self.identities))
-        else:
-            # The transport verifies a login before it passes on the next request of another type.
-            fits = len(credentials) <= MAX_CREDENTIAL_BYTES
-            finish(fits and len(self.identities) < MAX_IDENTITIES)
-
     def _close_session(self) -> None:
         def finish(code: int = 0) -> None:
             self._respond(code)
@@ -558,3 +587,63 @@ class Session(Pipeline):
         self._busy = self.closing = True
         payload = close_session_payload(self._tree.prefix, self.id, self.epoch)
         self._node.write(CommandKind.ZNODES, payload, done, MEMBER)
+
+    # ---- identities ------------------------------------------------------------------------
+
+    async def _add_auth(self, request: AddAuth) -> None:
+        scheme, credentials = request
+        accepted = scheme == "ip" or (scheme == "x509" and bool(self.client.certificate_name))
+        fits = len(credentials) <= MAX_CREDENTIAL_BYTES and len(self.identities) < MAX_IDENTITIES
+        if scheme == "digest" and fits:
+            # The transport verifies a login before it passes on the next request of another type.
+            accepted = await self._add_identity(Identity(scheme, digest_id(credentials)))
+
+        def finish() -> None:
+            if accepted:
+                self._respond(zxid=0)
+                self.logged_in()
+            else:
+                self._fail_auth(Code.AUTH_FAILED)
+
+        self._complete(finish)
+
+    async def _continue_sasl(self, token: bytes) -> None:
+        sasl = self._sasl
+        response: bytes | None = None
+        try:
+            response = sasl.respond(token)
+        except SaslError as error:
+            self.client.warn(str(error))
+        if response and sasl.complete and not await self._add_identity(Identity("sasl", sasl.user)):
+            response = None
+
+        def finish() -> None:
+            if response is None:
+                self.client.sasl_finished(sasl.user, False)
+                is_required = "sasl" in self._host.settings.required_schemes
+                code = Code.SESSION_CLOSED_REQUIRE_SASL if is_required else Code.AUTH_FAILED
+                self._fail_auth(code, jute.token_body(None))
+                return
+            self._respond(0, jute.token_body(response), 0)
+            if sasl.complete:
+                self.client.sasl_finished(sasl.user, True)
+                self.logged_in()
+
+        self._complete(finish)
+
+    async def _add_identity(self, identity: Identity) -> bool:
+        """Adds a verified identity. Returns false if not all members support it."""
+        settings, added = self._host.settings, [identity]
+        if identity in settings.super_users:
+            added.extend(SUPER)
+        is_gated = identity.scheme == "sasl" or identity in settings.super_users
+        if is_gated and (problem := await self._tree.enable_security()):
+            self.client.warn(f"cannot accept SASL or super users yet: {problem}")
+            return False
+        self.identities += [each for each in added if each not in self.identities]
+        self._admitted = self._admitted or identity.scheme in settings.required_schemes
+        return True
+
+    def _fail_auth(self, code: int, body: bytes = b"") -> None:
+        self._respond(code, body, 0)
+        self.close("authentication failed")

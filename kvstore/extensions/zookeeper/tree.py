@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -17,9 +17,10 @@ from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.statemachine import MEMBER, Change, Job, StateView
-from kvstore.store.statemachine.features import ZOOKEEPER
+from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.znodes import (
     SUPER,
+    Acl,
     NodeEvent,
     Operation,
     Outcome,
@@ -32,6 +33,7 @@ from kvstore.store.statemachine.znodes import (
     write_cost,
     write_payload,
 )
+from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -41,10 +43,19 @@ _RETRY_S: Final = 0.5
 _WARNING_INTERVAL_S: Final = 30.0
 _STARTUP_GRACE_S: Final = 3.0
 """The time for which the other members may still be starting, and no warning is logged."""
+_QUERY_TIMEOUT_S: Final = 2.0
+_QUERYING_SHARE: Final = 10
+"""A failed negotiation is not retried for this many times as long as it took, so that an
+unresponsive member does not delay every write."""
 
 Subscriber = Callable[[Sequence[NodeEvent] | None], None]
 """Receives events in order, or None if some were lost to a compaction. It is called in the middle
 of the member's work, and must not block."""
+
+
+def acl_of(operations: Iterable[Operation]) -> list[Acl]:
+    """Returns the ACL entries that the operations set."""
+    return [entry for each in operations for entry in getattr(each, "acl", ())]
 
 
 class Tree:
@@ -63,12 +74,14 @@ class Tree:
         self._subscribers: list[Subscriber] = []
         self._enabled = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._security_error = ""
+        self._security_retry_at = float("-inf")
 
-    def start(self) -> None:
-        """Starts publishing changes, and enables the feature in the background."""
+    def start(self, *, with_security: bool = False) -> None:
+        """Starts publishing changes, and enables the features in the background."""
         self.revision = self.node.revision
         self.node.runtime.core.applier.observers.append(self._changed)
-        self._tasks.add(asyncio.create_task(self._enable()))
+        self._tasks.add(asyncio.create_task(self._enable(with_security)))
 
     async def stop(self) -> None:
         """Stops the background work."""
@@ -86,18 +99,51 @@ class Tree:
         """Waits until the tree can be written."""
         await self._enabled.wait()
 
-    async def _enable(self) -> None:
-        warn_at = self.node.clock() + _STARTUP_GRACE_S
-        while not self.enabled:
+    @property
+    def security_enabled(self) -> bool:
+        """Whether all members support the `sasl` and `x509` schemes and super users."""
+        return ZOOKEEPER_SECURITY in self.node.machine.features
+
+    async def enable_security(self) -> str:
+        """Tries to make `security_enabled` true. Returns which member prevents that, or ""."""
+        if (began := self.node.clock()) >= self._security_retry_at:
             try:
-                await self.node.background_tasks.features.demand(ZOOKEEPER)
+                features = self.node.background_tasks.features
+                await features.demand(ZOOKEEPER_SECURITY, _QUERY_TIMEOUT_S)
+            except EtcdError as error:
+                if error.code != errors.Code.FAILED_PRECONDITION:
+                    raise
+                self._security_error = error.message
+                self._security_retry_at = began + _QUERYING_SHARE * (self.node.clock() - began)
+        return "" if self.security_enabled else self._security_error
+
+    async def demand_schemes(self, acl: Iterable[Acl]) -> None:
+        """Enables the feature that these ACL entries require, if any.
+
+        Raises FAILED_PRECONDITION, naming a member that does not support it.
+        """
+        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl)
+        if is_gated and (problem := await self.enable_security()):
+            raise EtcdError(errors.Code.FAILED_PRECONDITION, problem)
+
+    async def _enable(self, with_security: bool) -> None:
+        await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
+        self._enabled.set()
+        if with_security:
+            # Not at the first login, when a member may be down.
+            await self._await_feature(ZOOKEEPER_SECURITY, "ZooKeeper's SASL, x509 and super users")
+
+    async def _await_feature(self, name: str, clients: str) -> None:
+        warn_at = self.node.clock() + _STARTUP_GRACE_S
+        while name not in self.node.machine.features:
+            try:
+                await self.node.background_tasks.features.demand(name)
             except EtcdError as error:
                 detach(error)
                 if self.node.clock() >= warn_at:
                     warn_at = self.node.clock() + _WARNING_INTERVAL_S
-                    _LOG.warning("cannot serve ZooKeeper clients yet: %s", error.message)
+                    _LOG.warning("cannot serve %s yet: %s", clients, error.message)
                 await asyncio.sleep(_RETRY_S)
-        self._enabled.set()
 
     # ---- reads and writes ------------------------------------------------------------------
 
@@ -128,6 +174,7 @@ class Tree:
     async def write(self, operations: Sequence[Operation], session: int = 0) -> Outcome:
         """Applies operations atomically. Raises EtcdError if the cluster cannot replicate them."""
         node = self.node
+        await self.demand_schemes(acl_of(operations))
         cost = write_cost(operations)
         if cost and node.over_quota(cost):
             raise errors.NO_SPACE

@@ -39,6 +39,9 @@ command."""
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
 
+ZOOKEEPER_SECURITY: Final = "zookeeper-security"
+"""The `sasl` and `x509` ACL schemes in ZNODES commands, and sessions of a super user."""
+
 ZOOKEEPER_DISABLED: Final = EtcdError(
     Code.FAILED_PRECONDITION,
     "kvstore: the feature 'zookeeper' is not enabled yet; upgrade and start every member",
@@ -49,11 +52,14 @@ KNOWN: Final[dict[str, str]] = {
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
+    ZOOKEEPER_SECURITY: "0.2.0 (a build that has --zookeeper-jaas-file)",
     LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
+ON_DEMAND: Final = frozenset(
+    (AUTH, HEALTH_RESERVE, ZOOKEEPER, ZOOKEEPER_SECURITY, LEASE_CHECKPOINTS)
+)
 """The features that the leader does not enable automatically."""
 
 

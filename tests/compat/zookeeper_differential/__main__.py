@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compat.zookeeper_differential.runner import compare, kvstore, zookeeper
+from tests.support.zookeeper_security import Security
 
 
 def main() -> int:
@@ -20,18 +21,31 @@ def main() -> int:
     parser.add_argument(
         "--self-test", action="store_true", help="Test a second ZooKeeper instead of kvstore."
     )
+    parser.add_argument(
+        "--security",
+        choices=("optional", "required"),
+        help="Use SASL, client certificates and super users, with SASL optional or required.",
+    )
     options = parser.parse_args()
     start_subject = zookeeper if options.self_test else kvstore
     # Durability is not under test, so avoid waiting for a disk.
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    with (
-        tempfile.TemporaryDirectory(prefix="zookeeper-differential-", dir=memory) as directory,
-        zookeeper(Path(directory, "reference")) as reference,
-        start_subject(Path(directory, "subject"), options.members) as subject,
-    ):
-        report = compare(
-            reference, subject, options.operations, options.seed, scenarios=not options.no_scenarios
-        )
+    with tempfile.TemporaryDirectory(prefix="zookeeper-differential-", dir=memory) as directory:
+        security = None
+        if options.security:
+            security = Security(Path(directory), require_sasl=options.security == "required")
+        with (
+            zookeeper(Path(directory, "reference"), 1, security) as reference,
+            start_subject(Path(directory, "subject"), options.members, security) as subject,
+        ):
+            report = compare(
+                reference,
+                subject,
+                options.operations,
+                options.seed,
+                scenarios=not options.no_scenarios,
+                security=security,
+            )
     for name in sorted({name for name, _ in report.counts}):
         results = {result: n for (each, result), n in report.counts.most_common() if each == name}
         details = ", ".join(f"{result} {count}" for result, count in results.items())

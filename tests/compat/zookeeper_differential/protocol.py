@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import struct
 from collections.abc import Callable
 from itertools import groupby
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 from tests.support.time_limits import within_s
@@ -31,6 +31,7 @@ ERRORS = {
     -115: "AuthFailed",
     -121: "NoWatcher",
     -123: "ReconfigDisabled",
+    -124: "SessionClosedRequireAuth",
 }
 # Name: opcode, request fields, response fields. The fields are methods of Writer and Reader.
 OPERATIONS = {
@@ -56,6 +57,7 @@ OPERATIONS = {
     "multiRead": (22, "multi", "multi"),
     "auth": (100, "int string buffer", ""),
     "setWatches": (101, "long names names names", ""),
+    "sasl": (102, "buffer", "buffer"),
     "getEphemerals": (103, "string", "names"),
     "getAllChildrenNumber": (104, "string", "int"),
     "setWatches2": (105, "long names names names names names", ""),
@@ -158,9 +160,10 @@ class Reader:
         return sorted(self.vector(self.string))
 
     def acl(self) -> list[Any]:
-        """Sorts adjacent entries of one scheme, because ZooKeeper expands `auth` in hash order."""
+        """Sorts adjacent entries that `auth` can expand to, which ZooKeeper has in hash order."""
         entries = self.vector(lambda: (self.int(), self.string(), self.string()))
-        return [entry for _, run in groupby(entries, itemgetter(1)) for entry in sorted(run)]
+        runs = groupby(entries, lambda each: each[1] in ("digest", "sasl", "x509") or each[1])
+        return [entry for _, run in runs for entry in sorted(run)]
 
     def identities(self) -> list[Any]:
         return sorted(self.vector(lambda: (self.string(), self.string())))
@@ -200,9 +203,11 @@ def handshake(
 class Connection:
     """A loopback connection that receives whole frames."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=within_s(3))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1")
         self._input = self.socket.makefile("rb")
 
     def send(self, data: bytes) -> None:

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
 
-from tests.compat.zookeeper_differential.scenarios import SCENARIOS
+from tests.compat.zookeeper_differential.scenarios import SCENARIOS, SECURED_SCENARIOS
 from tests.compat.zookeeper_differential.transcript import Transcript
 from tests.compat.zookeeper_differential.workload import Round
 from tests.support.real_zookeeper import SMALL_JVM, real_zookeeper
 from tests.support.servers import free_ports, make_cluster
+from tests.support.zookeeper_security import Security
 
 ROUND_OPERATIONS = 500
 CONCURRENT_ROUNDS = 32
@@ -25,19 +26,33 @@ Script = Callable[[Transcript], None]
 
 
 @contextmanager
-def zookeeper(directory: Path, size: int = 1) -> Iterator[Sequence[int]]:
-    """Runs ZooKeeper and yields its client ports."""
-    options = (*SMALL_JVM, "-Dznode.container.checkIntervalMs=200")
-    with real_zookeeper(directory, size, jvm_options=options) as ensemble:
+def zookeeper(
+    directory: Path, size: int = 1, security: Security | None = None
+) -> Iterator[Sequence[int]]:
+    """Runs ZooKeeper and yields its client ports. With `security`, `size` must be 1."""
+    options = [*SMALL_JVM, "-Dznode.container.checkIntervalMs=200"]
+    settings = {"authProvider.1": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"}
+    (tls_port,) = free_ports(1)
+    if security:
+        assert size == 1, "a secured ZooKeeper runs as a single server"
+        options += security.server_options()
+        settings |= {"secureClientPort": str(tls_port), "secureClientPortAddress": "127.0.0.1"}
+    with real_zookeeper(directory, size, settings=settings, jvm_options=options) as ensemble:
+        if security:
+            security.tls_ports[ensemble.ports[0]] = tls_port
         yield ensemble.ports
 
 
 @contextmanager
-def kvstore(directory: Path, size: int = 1) -> Iterator[Sequence[int]]:
+def kvstore(
+    directory: Path, size: int = 1, security: Security | None = None
+) -> Iterator[Sequence[int]]:
     """Runs a cluster and yields its ZooKeeper ports."""
     cluster, ports = make_cluster(directory, size=size), free_ports(size)
     for server, port in zip(cluster.servers, ports, strict=True):
         server.extra = (f"--listen-zookeeper=127.0.0.1:{port}",)
+        if security:
+            server.extra = tuple(security.flags(port, *free_ports(1)))
     with cluster:
         yield ports
 
@@ -46,8 +61,8 @@ def random_round(seed: int, number: int, operations: int = ROUND_OPERATIONS) -> 
     return lambda transcript: Round(transcript, seed, number).run(operations)
 
 
-def record(script: Script, ports: Sequence[int]) -> Transcript:
-    transcript = Transcript(ports)
+def record(script: Script, ports: Sequence[int], security: Security | None = None) -> Transcript:
+    transcript = Transcript(ports, security)
     try:
         script(transcript)
     except (OSError, struct.error, LookupError, AssertionError) as error:
@@ -87,6 +102,7 @@ def compare(
     seed: int,
     *,
     scenarios: bool = True,
+    security: Security | None = None,
 ) -> Report:
     """Compares two empty servers or clusters, given their ports."""
     report = Report()
@@ -94,10 +110,11 @@ def compare(
     reference = [reference[index % len(reference)] for index in range(len(subject))]
 
     def run(name: str, script: Script) -> tuple[str, Transcript, str | None]:
-        expected, actual = record(script, reference), record(script, subject)
+        expected, actual = record(script, reference, security), record(script, subject, security)
         return name, actual, first_difference(expected.lines, actual.lines) or expected.failure
 
-    results = [run(*item) for item in SCENARIOS.items()] if scenarios else []
+    scripts = SECURED_SCENARIOS if security else SCENARIOS
+    results = [run(*item) for item in scripts.items()] if scenarios else []
     numbers = range(-(-operations // ROUND_OPERATIONS))
     with ThreadPoolExecutor(CONCURRENT_ROUNDS) as pool:
         try:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from tests.compat.zookeeper_differential.protocol import Connection, Request, frame, handshake
 from tests.compat.zookeeper_differential.transcript import OPEN, Response, Session, Transcript
 from tests.support.time_limits import until
+from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL
 
 
 def _wait_until_deleted(session: Session, path: str) -> None:
@@ -203,6 +204,85 @@ def bad_requests(transcript: Transcript) -> None:
     session.expect_close()
 
 
+def sasl_logins(transcript: Transcript) -> None:
+    for user in PASSWORDS:
+        session = Session(transcript)
+        # An intended difference: ZooKeeper lets a name with a realm act as any user.
+        session.sasl(user, authzid=user if "@" in user else "admin")
+        session.send(("whoAmI",))
+        session.sasl(user)
+        session.expect_close()
+    for user, password in (
+        *[("ann", "wrong"), ("ann", ""), ("Ann", "ann-secret"), ("unknown", "")],
+        *[("peer", "peer-secret"), ("retired", "retired-secret")],
+    ):
+        session = Session(transcript)
+        session.sasl(user, password)
+        session.expect_close()
+    for token in (b"\x60\x82\x02\x00", b"\0ann\0ann-secret"):  # GSSAPI and PLAIN
+        session = Session(transcript)
+        session.send(("sasl", token))
+        session.expect_close()
+    for scheme in ("sasl", "super", "x509"):
+        session = Session(transcript)
+        session.sasl("admin")
+        session.send(("auth", 0, scheme, b"admin"))
+        session.expect_close()
+
+
+def without_sasl(transcript: Transcript) -> None:
+    """Other credentials, half an exchange or an earlier connection do not count as SASL."""
+    for request in (("ping",), ("whoAmI",), ("exists", "/none", False), ("delete", "/none", -1)):
+        sessions = [Session(transcript, subject=each) for each in ("", "", "", "", SUBJECTS[0])]
+        sessions[1].send(("auth", 0, "digest", SUPER_CREDENTIAL.encode()))
+        sessions[2].exchange(("sasl", b""))
+        sessions[3].sasl("ann")
+        sessions[3].send(("sync", "/"))
+        sessions[3].connection.close()
+        sessions[3].connect()
+        for session in sessions:
+            if session.send(request)[0].error == "SessionClosedRequireAuth":
+                session.expect_close()
+
+
+def creators(transcript: Transcript) -> None:
+    """Each identity creates a private node, and tries to use those of the others."""
+    logins = [*[("", user) for user in PASSWORDS], *[(each, "") for each in SUBJECTS]]
+    assert transcript.security is not None
+    sessions = []
+    for subject, user in logins:
+        sessions.append(session := Session(transcript, subject=subject))
+        if user or transcript.security.require_sasl:
+            session.sasl(user or "bob")
+        if subject:
+            session.send(("auth", 0, "x509", b""))
+        path = f"/creator-{session.number}"
+        session.send(("create", path, b"", [(31, "auth", "")], 0), ("getACL", path), ("whoAmI",))
+    for session in sessions:
+        session.send(("sync", "/"))
+        for path in (f"/creator-{number}" for number in (0, 6, 8)):
+            session.send(("getChildren", path, False), ("setData", path, b"", -1))
+
+
+def secured_acl_syntax(transcript: Transcript) -> None:
+    names = ("", "a/b/c", "a/b@R", "a/b/c@R", "a@b/c", "@", "a@@", "a:b c")
+    subjects = (
+        *("", " ", "ann", "CN=", "cn=a, o=b", "CN=a;O=b", "CN=a+UID=1", "CN=a,", ",CN=a", "=a"),
+        *("X=a", "E=a", "EMAILADDRESS=a@b", "1.2.3=a", "OID.1.2.3=#0c0161", "1=a", "CN = a"),
+        *('CN="a,b"', 'CN="a', 'CN="a"b', r"CN=a\,b", "CN=a\\", "CN=a<b", "CN=a=b", r"CN=\41"),
+        *(r"CN=\x", "CN=a,b", "CN=a#b", "CN=#x"),
+    )
+    session = Session(transcript)
+    session.sasl("admin")
+    for scheme, ids in (("sasl", names), ("x509", subjects)):
+        for each in ids:
+            session.send(("create", "/missing/acl", b"", [(31, scheme, each)], 0))
+
+
+SECURED_SCENARIOS: dict[str, Callable[[Transcript], None]] = {
+    scenario.__name__: scenario
+    for scenario in (sasl_logins, without_sasl, creators, secured_acl_syntax)
+}
 SCENARIOS: dict[str, Callable[[Transcript], None]] = {
     scenario.__name__: scenario
     for scenario in (

@@ -11,14 +11,18 @@ import pytest
 
 from tests.compat.zookeeper_differential.recording import SCRIPTS, recorded
 from tests.compat.zookeeper_differential.runner import first_difference, kvstore, record
+from tests.compat.zookeeper_differential.scenarios import SECURED_SCENARIOS
+from tests.support.zookeeper_security import Security
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 
 
-def test_transcripts_match_the_recording(tmp_path: Path) -> None:
+@pytest.mark.parametrize("secured", [False, True])
+def test_transcripts_match_the_recording(secured: bool, tmp_path: Path) -> None:
     expected = recorded()
-    assert list(expected) == list(SCRIPTS)
-    with kvstore(tmp_path) as ports:
-        for name, script in SCRIPTS.items():
-            difference = first_difference(expected[name], record(script, ports).lines)
+    assert list(expected) == [*SCRIPTS, *SECURED_SCENARIOS]
+    security = Security(tmp_path) if secured else None
+    with kvstore(tmp_path, 1, security) as ports:
+        for name, script in (SECURED_SCENARIOS if secured else SCRIPTS).items():
+            difference = first_difference(expected[name], record(script, ports, security).lines)
             assert difference is None, f"{name} differs:\n{difference}"

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.zookeeper_differential.runner import compare, kvstore, zookeeper
+from tests.support.zookeeper_security import Security
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.process]
 
@@ -15,8 +16,13 @@ OPERATIONS = 10_000
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("members", [1, 3])
-def test_transcripts_match_zookeeper(members: int, tmp_path: Path) -> None:
-    with zookeeper(tmp_path) as reference, kvstore(tmp_path, members) as subject:
-        report = compare(reference, subject, OPERATIONS, seed=1)
+@pytest.mark.parametrize("sasl", ["off", "optional", "required"])
+def test_transcripts_match_zookeeper(members: int, sasl: str, tmp_path: Path) -> None:
+    security = None if sasl == "off" else Security(tmp_path, require_sasl=sasl == "required")
+    with (
+        zookeeper(tmp_path, 1, security) as reference,
+        kvstore(tmp_path, members, security) as subject,
+    ):
+        report = compare(reference, subject, OPERATIONS, seed=1, security=security)
     assert not report.differences, "\n\n".join(report.differences.values())
     assert report.operations >= OPERATIONS

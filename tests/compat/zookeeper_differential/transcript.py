@@ -6,6 +6,7 @@ to. A zxid between two such writes, like that of a session's end, is written as 
 
 from __future__ import annotations
 
+import re
 import time
 from bisect import bisect_right
 from collections import Counter
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 
 from tests.compat.zookeeper_differential import protocol
 from tests.compat.zookeeper_differential.protocol import Connection, Request, Stat
+from tests.support.zookeeper_security import PASSWORDS, Security, sasl_response
 
 CREATES = ("create", "create2", "createContainer", "createTTL")
 WRITES = (*CREATES, "delete", "setData", "setACL")
@@ -47,8 +49,8 @@ class Response(NamedTuple):
 class Transcript:
     """The record of one round or scenario against the servers that listen on `ports`."""
 
-    def __init__(self, ports: Sequence[int]) -> None:
-        self.ports = ports
+    def __init__(self, ports: Sequence[int], security: Security | None = None) -> None:
+        self.ports, self.security = ports, security
         self.lines: list[str] = []
         self.failure: str | None = None
         self.counts: Counter[tuple[str, str]] = Counter()
@@ -95,7 +97,9 @@ class Transcript:
 class Session:
     """A session whose requests, responses and watch events go into a transcript."""
 
-    def __init__(self, transcript: Transcript, timeout_ms: int = 40_000) -> None:
+    def __init__(self, transcript: Transcript, timeout_ms: int = 40_000, subject: str = "") -> None:
+        self.subject = subject
+        """The subject of the client certificate, or "" to connect without TLS."""
         self.transcript, self.timeout_ms = transcript, timeout_ms
         self.number = self._server = len(transcript.sessions)
         self.id, self.password, self.zxid, self._xid = 0, bytes(16), 0, 0
@@ -105,8 +109,12 @@ class Session:
     def connect(self) -> None:
         """Opens or resumes the session, on the next server. A previous connection stays open."""
         self._server += 1
-        ports = self.transcript.ports
-        self.connection = Connection(ports[self._server % len(ports)])
+        ports, security = self.transcript.ports, self.transcript.security
+        port = ports[self._server % len(ports)]
+        if security and self.subject:
+            self.connection = Connection(security.tls_ports[port], security.contexts[self.subject])
+        else:
+            self.connection = Connection(port)
         request = protocol.handshake(self.timeout_ms, self.id, self.password, self.zxid)
         self.connection.send(protocol.frame(request))
         reader = self.connection.receive()
@@ -122,6 +130,25 @@ class Session:
         )
         if session_id:
             self.id, self.password = session_id, password
+
+    def sasl(self, user: str, password: str | None = None, authzid: str = "") -> str:
+        """Authenticates with DIGEST-MD5, records that without the nonce, and returns the result."""
+        (last,) = self.exchange(("sasl", b""))
+        assert isinstance(last, Response)
+        challenge = proof = b""
+        if last.error == "Ok":
+            (challenge,) = last.fields
+            password = PASSWORDS[user] if password is None else password
+            token, proof = sasl_response(challenge, user, password, authzid)
+            (last,) = self.exchange(("sasl", token))
+            assert isinstance(last, Response)
+        challenge = re.sub(b'nonce=".{40}"', b"NONCE", challenge)
+        fields = "proof" if last.fields == [proof] else last.fields
+        self.transcript.counts["sasl", last.error] += 1
+        self.transcript.note(
+            f"s{self.number} sasl {user!a} {challenge!r} -> {last.error} {fields} zxid={last.zxid}"
+        )
+        return last.error
 
     def exchange(self, *requests: Request) -> list[Event | Response]:
         """Pipelines requests and returns what arrives up to the last response, unrecorded."""

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import random
 from typing import Any
 
 from tests.compat.zookeeper_differential.protocol import Request
 from tests.compat.zookeeper_differential.transcript import CREATES, OPEN, Session, Transcript
+from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, digest
 
 SESSIONS = 3
 CREDENTIALS = ("ann:secret", "bob:hunter2", "ann:other")
@@ -17,12 +16,6 @@ CONTAINER = "box"
 """The name of all containers. They get no children, so no server reaps them during a round."""
 NAMES = ("a", "b", "a-b", "a.b", "ab", "é 世", "...")
 INVALID_ENDINGS = ("/", "//a", "/.", "/..", "/./a", "/a\0", "/\x01", "/\x7f", "/\ue000", "/😀")
-
-
-def digest(credential: str) -> str:
-    hashed = base64.b64encode(hashlib.sha1(credential.encode()).digest()).decode()
-    return f"{credential.partition(':')[0]}:{hashed}"
-
 
 IDENTITIES = [
     *[("world", "anyone")] * 4,
@@ -34,6 +27,11 @@ INVALID_IDENTITIES = [
     *[("world", "someone"), ("nonsense", "x"), ("", "")],
     *[("digest", identity) for identity in ("ann", "a:b:c", "ann:")],
     *[("ip", address) for address in ("host", "127.0.0.1/33", "127.0.0", "256.0.0.1")],
+]
+SECURED_IDENTITIES = [
+    *[("auth", "")] * 4,
+    *[("sasl", name) for name in (*PASSWORDS, "kafka", "Ann", "a@b@c")],
+    *[("x509", name) for name in (*SUBJECTS[:2] * 2, "cn=ann", "CN=bob", "ann")],
 ]
 
 
@@ -57,7 +55,9 @@ class Round:
         self.nodes = [self.root]
         """Paths that probably exist."""
         self.watched = [self.root]
-        self.sessions = [Session(transcript) for _ in range(SESSIONS)]
+        self.secured = transcript.security is not None
+        self.identities = IDENTITIES + SECURED_IDENTITIES * self.secured
+        self.sessions = [self.open() for _ in range(SESSIONS)]
         self.latest = self.sessions[0]
 
     def run(self, operations: int) -> None:
@@ -93,6 +93,20 @@ class Round:
                 elif request[0] == "delete" and request[1] in self.nodes:
                     self.nodes.remove(request[1])
 
+    def open(self) -> Session:
+        subject = ""
+        if self.secured:
+            (subject,) = self.random.choices(("", *SUBJECTS), (6, 2, 2, 2, 1))
+        session = Session(self.transcript, subject=subject)
+        self.log_in(session)
+        return session
+
+    def log_in(self, session: Session) -> None:
+        """Chooses a user for each connection, because identities do not move with a session."""
+        security = self.transcript.security
+        if security and (security.require_sasl or self.chance(0.7)):
+            session.sasl(self.random.choice(list(PASSWORDS)))
+
     # Steps
 
     def single(self, session: Session) -> None:
@@ -104,7 +118,9 @@ class Round:
     def authenticate(self, session: Session) -> None:
         # ZooKeeper handles this request ahead of the others, so it is never pipelined.
         self.send(session, ("sync", self.root))
-        session.send(("auth", 0, "digest", self.random.choice(CREDENTIALS).encode()))
+        is_super = self.secured and self.chance(0.1)
+        credential = SUPER_CREDENTIAL if is_super else self.random.choice(CREDENTIALS)
+        session.send(("auth", 0, "digest", credential.encode()))
 
     def reconnect(self, session: Session) -> None:
         """Drops the connection, lets another session write, and then restores watches."""
@@ -114,6 +130,7 @@ class Round:
         other = self.random.choice([s for s in self.sessions if s is not session])
         self.send(other, *(self.write() for _ in range(5)))
         session.connect()
+        self.log_in(session)
         name, lists = self.random.choice((("setWatches", 3), ("setWatches2", 5)))
         paths = [
             sorted({self.watch(self.valid_path()) for _ in range(self.random.randrange(4))})
@@ -123,7 +140,7 @@ class Round:
 
     def replace(self, session: Session) -> None:
         self.close(session)
-        self.sessions.append(Session(self.transcript))
+        self.sessions.append(self.open())
 
     def close(self, session: Session) -> None:
         for each in self.sessions:
@@ -256,7 +273,7 @@ class Round:
         return None if size < 0 else self.random.randbytes(size)
 
     def acl(self, restricted: float) -> Any:
-        if not self.chance(restricted):
+        if not self.chance(restricted + 0.25 * self.secured):
             return OPEN
         if self.chance(0.04):
             # kazoo sends an empty string as null.
@@ -264,7 +281,7 @@ class Round:
         entries = [
             (
                 self.random.choice((31, 31, self.random.randrange(32))),
-                *self.random.choice(INVALID_IDENTITIES if self.chance(0.06) else IDENTITIES),
+                *self.random.choice(INVALID_IDENTITIES if self.chance(0.06) else self.identities),
             )
             for _ in range(self.random.randint(1, 3))
         ]

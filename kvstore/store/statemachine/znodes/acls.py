@@ -1,4 +1,4 @@
-"""Validates and evaluates ACLs with the `world`, `auth`, `digest` and `ip` schemes.
+"""Validates and evaluates ACLs with the `world`, `auth`, `digest`, `ip`, `sasl` and `x509` schemes.
 
 Addresses are not parsed with `ipaddress`, whose rules differ between Python versions. All members
 must reach the same result.
@@ -16,6 +16,19 @@ ACL_ENTRIES_MAX: Final = 1024
 """The most entries in an ACL after `auth` is expanded. It determines the results of log entries, so
 changing it requires a feature gate."""
 
+GATED_SCHEMES: Final = ("sasl", "x509")
+"""The schemes that log entries can use only once the feature `ZOOKEEPER_SECURITY` is enabled."""
+
+_CREATOR_SCHEMES: Final = ("digest", *GATED_SCHEMES)
+_SUBJECT_LENGTH_MAX: Final = 4096
+_ESCAPE: Final = r'\\(?:[0-9a-f]{2}|[,=+<>#;"\\ \r\n])'
+_ATTRIBUTE: Final = (
+    r" *(?:CN?|L|ST?|OU?|T|IP|STREET|DC|DNQ|DNQUALIFIER|SURNAME|GIVENNAME|INITIALS|GENERATION|UID"
+    r"|EMAIL|EMAILADDRESS|SERIALNUMBER|(?:OID\.)?[0-9]+(?:\.[0-9]+)+) *="
+    rf' *(?:"(?:{_ESCAPE}|[^"\\])*" *|#(?:[0-9a-f][0-9a-f])+|(?![ #])(?:{_ESCAPE}|[^,;+<>"\\])*)'
+)
+_SUBJECT: Final = re.compile(rf"(?ai)(?:{_ATTRIBUTE}(?:[,;+]{_ATTRIBUTE})*)?")
+_SASL_NAME: Final = re.compile(r"[^@]*|[^/@]*(?:/[^/@]*)?@[^/@]*")
 _DECIMAL: Final = re.compile(r"\+?[0-9]{1,9}")
 _HEXTET: Final = re.compile(r"[0-9a-fA-F]{1,4}")
 
@@ -29,7 +42,10 @@ def permits(acl: Sequence[Acl], perms: int, identities: Sequence[Identity]) -> b
             continue
         if scheme == "world" and name == "anyone":
             return True
-        if scheme == "digest" and (scheme, name) in identities:
+        if scheme in _CREATOR_SCHEMES and (scheme, name) in identities:
+            return True
+        # As in ZooKeeper, the SASL user named "super" matches every entry of its scheme.
+        if scheme == "sasl" and (scheme, "super") in identities:
             return True
         if scheme == "ip" and any(kind == "ip" and _contains(name, ip) for kind, ip in identities):
             return True
@@ -42,16 +58,23 @@ def require(acl: Sequence[Acl], perms: int, identities: Sequence[Identity]) -> N
         raise ZnodeError(Code.NO_AUTH)
 
 
-def resolved(acl: tuple[Acl, ...], identities: Sequence[Identity]) -> tuple[Acl, ...]:
-    """Returns an ACL without duplicates and with `auth` expanded. Raises INVALID_ACL."""
+def resolved(
+    acl: tuple[Acl, ...], identities: Sequence[Identity], disabled: Sequence[str] = ()
+) -> tuple[Acl, ...]:
+    """Returns an ACL without duplicates and with `auth` expanded.
+
+    Raises INVALID_ACL, also for an entry with one of the `disabled` schemes.
+    """
     if acl == OPEN_ACL:
         return OPEN_ACL
     entries: list[Acl] = []
     for entry in dict.fromkeys(acl):
         if entry.scheme == "auth":
-            added = [Acl(entry.perms, *each) for each in identities if each.scheme == "digest"]
+            added = [
+                Acl(entry.perms, *each) for each in identities if each.scheme in _CREATOR_SCHEMES
+            ]
         else:
-            added = [entry] if _is_valid(entry) else []
+            added = [entry] if entry.scheme not in disabled and _is_valid(entry) else []
         entries += added
         if not added or len(entries) > ACL_ENTRIES_MAX:
             raise ZnodeError(Code.INVALID_ACL)
@@ -73,6 +96,10 @@ def _is_valid(entry: Acl) -> bool:
         return entry.id.rstrip(":").count(":") == 1
     if entry.scheme == "ip":
         return _network(entry.id) is not None
+    if entry.scheme == "sasl":
+        return bool(_SASL_NAME.fullmatch(entry.id))
+    if entry.scheme == "x509":
+        return len(entry.id) <= _SUBJECT_LENGTH_MAX and bool(_SUBJECT.fullmatch(entry.id))
     return entry.scheme == "world" and entry.id == "anyone"
 
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.store.statemachine.features import ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, require, resolved
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, require, resolved
 from kvstore.store.statemachine.znodes.paths import Keys, is_valid, parent_of
 from kvstore.store.statemachine.znodes.records import (
     BUILT_IN,
@@ -77,7 +78,11 @@ class TreeTransaction:
         self._pending = pending
         self._keys = keys
         self._session_id = session_id
-        self._identities = identities
+        self._disabled: Sequence[str] = (
+            () if ZOOKEEPER_SECURITY in pending.state.features else GATED_SCHEMES
+        )
+        # Older versions log `x509` identities too, and ignore them.
+        self._identities = [each for each in identities if each.scheme not in self._disabled]
         self._time_ms = time_ms
         self._zxid = pending.revision + 1
         self._owner_marked = False
@@ -157,7 +162,7 @@ class TreeTransaction:
         kind = _kind_of(flags, ttl_ms)
         if "/" not in path or "\0" in path or (kind == EPHEMERAL and not self._session_id):
             raise ZnodeError(Code.BAD_ARGUMENTS)
-        acl = resolved(acl, self._identities)
+        acl = resolved(acl, self._identities, self._disabled)
         parent_path = parent_of(path)
         parent = self._existing(parent_path)
         self._require(parent.acl, Perm.CREATE)
@@ -206,7 +211,7 @@ class TreeTransaction:
     def _set_acl(self, operation: SetAcl) -> OpResult:
         path = operation.path
         _validate(path)
-        acl = resolved(operation.acl, self._identities)
+        acl = resolved(operation.acl, self._identities, self._disabled)
         node = self._existing(path)
         self._require(node.acl, Perm.ADMIN)
         node.aversion = _next_version(node.aversion, operation.version)

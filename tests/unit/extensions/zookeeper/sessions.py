@@ -25,9 +25,16 @@ class FakeClient:
 
     def __init__(self, server: ZooKeeperServer) -> None:
         self.frames: list[bytes] = []
+        self.warnings: list[str] = []
         self.closed = self.paused = False
         self.session = server.connection(self)
         self._xid = 0
+
+    def sasl_finished(self, user: str, accepted: bool) -> None:
+        raise AssertionError("SASL is tested on a real connection")
+
+    def warn(self, message: str) -> None:
+        self.warnings.append(message)
 
     def send(self, data: bytes) -> None:
         assert not self.closed

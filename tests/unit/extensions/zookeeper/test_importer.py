@@ -120,7 +120,7 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
     source = Source({**copied, "/zookeeper": b"", "/deleted": NodeMissingError()})
     for path, (data, _) in left_out.items():
         source.nodes |= {path: data, f"{path}/child": b""}
-    source.acls = {"/masked": [(31, "digest", "a:x")], "/sasl": [(31, "sasl", "a")]}
+    source.acls = {"/masked": [(31, "digest", "a:x")], "/sasl": [(31, "sasl", "a@b@c")]}
     source.created["/q"] = 2**30 + 5  # overflows cversion
     options: dict[str, Any] = {"exclude": ["/cach*"], "containers": ["/l*k"]}
     reported = {path: outcome for path, (_, outcome) in left_out.items()}
