@@ -167,13 +167,14 @@ def test_nodes_that_cannot_be_copied_are_reported(ensemble: Ensemble, member: Me
             "/": "updated",
             "/private": "denied",
             "/masked": "denied",
-            "/sasl": "rejected",
+            "/sasl": "copied",
+            "/sasl/child": "copied",
             "/ephemeral": "skipped",
             "/cache": "excluded",
         }
-        assert "/typo matched no node" in errors and here.get_children("/") == ["zookeeper"]
-        outcomes, _ = member.run(*copy, "--exclude=/sasl", KVSTORE_SOURCE_USER=DIGESTS[0])
-        assert sorted(here.get_children("/")) == ["masked", "private", "zookeeper"]
+        assert "/typo matched no node" in errors and here.get_children("/") == ["sasl", "zookeeper"]
+        outcomes, _ = member.run(*copy, KVSTORE_SOURCE_USER=DIGESTS[0])
+        assert sorted(here.get_children("/")) == ["masked", "private", "sasl", "zookeeper"]
         assert dump(here, "/masked") == dump(source, "/masked")
         assert here.create("/n-", sequence=True) == source.create("/n-", sequence=True)
     _, errors = member.run("import-zookeeper", f"{ensemble.hosts}/typo", code=2)

@@ -225,7 +225,7 @@ async def _serving(
             bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
-        imports.importer = partial(import_nodes, server.tree)
+        imports.importer = partial(import_nodes, server.tree, settings=settings)
         listener = ZooKeeperListener(node, context.api, server, settings)
         stack.push_async_callback(listener.stop)
         context.metrics.registry.register(listener.metrics)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.names import ValidationError
 from kvstore.pb import zookeeper_pb2 as pb
@@ -24,12 +25,11 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
     ZnodeError,
 )
-from kvstore.store.statemachine.znodes.acls import resolved
+from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES, resolved
 from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
 
 _NODES_MAX: Final = 128
-_DATA_BYTES_MAX: Final = 0xFFFFF
-"""ZooKeeper's default `jute.maxbuffer`. Clients could not read a larger node."""
+_DEFAULTS: Final = ZooKeeperSettings()
 _ENTRY_OVERHEAD_BYTES: Final = 256
 _ATTEMPTS: Final = 3
 _CONFLICTS: Final = (Code.BAD_VERSION, Code.NO_NODE, Code.NODE_EXISTS)
@@ -41,7 +41,9 @@ class _Plan(NamedTuple):
     operations: list[Import]
 
 
-async def import_nodes(tree: Tree, request: pb.ImportNodesRequest) -> pb.ImportNodesResponse:
+async def import_nodes(
+    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings = _DEFAULTS
+) -> pb.ImportNodesResponse:
     """Compares the nodes with the tree, and writes the differences unless it has changed."""
     count = len(request.nodes)
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
@@ -49,7 +51,9 @@ async def import_nodes(tree: Tree, request: pb.ImportNodesRequest) -> pb.ImportN
     if not tree.enabled:
         await tree.node.background_tasks.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
-        plan = await tree.scan(partial(_plan, request), linearizable=True)
+        plan = await tree.scan(
+            partial(_plan, request, settings.max_request_bytes), linearizable=True
+        )
         code: int = Code.OK
         if plan.operations and not request.dry_run:
             code = (await tree.write(plan.operations)).code
@@ -66,12 +70,12 @@ async def import_nodes(tree: Tree, request: pb.ImportNodesRequest) -> pb.ImportN
     )
 
 
-def _plan(request: pb.ImportNodesRequest, tree: TreeView) -> Job[_Plan]:
+def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job[_Plan]:
     plan = _Plan([], [])
     accepted: dict[str, bool] = {}
     for node in request.nodes:
         new = _operation(node)
-        problem = _problem(new) or _conflict(node.path, tree, accepted, request.dry_run)
+        problem = _problem(new, max_bytes) or _conflict(node.path, tree, accepted, request.dry_run)
         accepted[node.path] = not problem
         operation: Import | None = None
         if problem:
@@ -103,18 +107,20 @@ def _operation(node: pb.Node) -> Import:
     )
 
 
-def _problem(node: Import) -> str:
+def _problem(node: Import, max_bytes: int) -> str:
     """Returns why a node cannot be stored, or ""."""
     if not is_valid(node.path) or f"{node.path}/".startswith("/zookeeper/"):
         return "the path is invalid or reserved"
-    if (size := len(node.data or b"")) > _DATA_BYTES_MAX:
-        return f"its {size} bytes exceed the limit of {_DATA_BYTES_MAX}"
+    if (size := len(node.data or b"")) > max_bytes:
+        return f"{size} bytes exceed the limit of {max_bytes}; raise --zookeeper-max-request-bytes"
     try:
         resolved(node.acl, ())
     except ZnodeError:
-        schemes = {entry.scheme for entry in node.acl} - {"world", "digest", "ip"}
+        schemes = {entry.scheme for entry in node.acl} - {"world", "digest", "ip", *GATED_SCHEMES}
         if schemes:
-            return f"the ACL scheme {min(schemes)!r:.40} is not supported; use world, digest or ip"
+            return (
+                f"the ACL scheme {min(schemes)!r:.40} is not supported; change the ACL in ZooKeeper"
+            )
         return "the ACL is invalid"
     return ""
 

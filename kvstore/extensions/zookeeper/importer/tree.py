@@ -248,7 +248,10 @@ def _next_paths(pending: list[Iterator[str]]) -> list[str]:
 
 
 def _too_large(size: int, limit: int) -> pb.NodeResult:
-    reason = f"{size} bytes exceed the limit of {limit}; raise the members' --max-request-bytes"
+    reason = (
+        f"{size} bytes exceed the limit of {limit}; raise the members' --max-request-bytes and "
+        "--zookeeper-max-request-bytes"
+    )
     return pb.NodeResult(outcome=pb.NodeResult.REJECTED, reason=reason)
 
 
