@@ -279,6 +279,8 @@ def session_dump(ensemble: Ensemble) -> str:
 
 def test_secured_and_large_nodes(tmp_path: Path) -> None:
     security = Security(tmp_path / "security")
+    security.jaas.write_text(security.jaas.read_text("utf-8").replace("zoë", "zoe"), "utf-8")
+    passwords = PASSWORDS | {"zoe": PASSWORDS["zoë"]}
     source_tls, port, tls_port = free_ports(3)
     settings = {
         "authProvider.1": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
@@ -296,7 +298,7 @@ def test_secured_and_large_nodes(tmp_path: Path) -> None:
         kazoo(f"127.0.0.1:{port}", auth_data=operator) as here,
     ):
         member = Member(cluster.endpoints, "")
-        owners = {"/s/zoe": ("sasl", "zoë"), "/s/cert": ("x509", "CN=ann")}
+        owners = {"/s/zoe": ("sasl", "zoe"), "/s/cert": ("x509", "CN=ann")}
         owners |= {"/s/kafka": ("sasl", "kafka/host@REALM"), "/s/bob": ("sasl", "bob")}
         source.create("/s")
         for path, owner in owners.items():
@@ -306,7 +308,7 @@ def test_secured_and_large_nodes(tmp_path: Path) -> None:
         assert member.run(*copy, code=1)[0] == denied | {"/s": "copied"}
         for path, (scheme, user) in owners.items():
             if scheme == "sasl":
-                words = (*copy, "--source-sasl", f"--source-user={user}:{PASSWORDS[user]}")
+                words = (*copy, "--source-sasl", f"--source-user={user}:{passwords[user]}")
             else:
                 words = (copy[0], f"localhost:{source_tls}/s", f"--source-cert={ann.cert}")
                 words += (f"--source-key={ann.key}", f"--source-cacert={security.authority.file}")
@@ -317,7 +319,12 @@ def test_secured_and_large_nodes(tmp_path: Path) -> None:
         for size in (3_900_000, 4_500_000, 8_000_000):
             source.create(f"/s/{size}", bytes(size))
         outcomes, _ = member.run(*copy, code=1, KVSTORE_SOURCE_USER=SUPER_CREDENTIAL)
-        assert list(dict(sorted(outcomes.items())).values()) == ["copied", "rejected", "rejected"]
+        assert outcomes == {
+            "/s": "updated",
+            "/s/3900000": "copied",
+            "/s/4500000": "rejected",
+            "/s/8000000": "rejected",
+        }
         source.delete("/s/4500000")
         source.delete("/s/8000000")
         # The list of these children exceeds the default jute.maxbuffer.

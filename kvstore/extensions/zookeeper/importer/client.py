@@ -102,16 +102,13 @@ class ZooKeeperClient:
 
     async def _open(self) -> None:
         digests, cacert, cert, key, sasl = self._credentials
-        # pure-sasl negotiates no charset, so servers expect DIGEST-MD5's default.
-        user, password = (text.encode("latin-1", "replace") for text in sasl or ("", ""))
         self._log.text, self._log.login_failed = "no response", False
         logger = logging.Logger("kazoo", logging.WARNING)
         logger.addHandler(self._log)
         self._kazoo = self._new_client(
             self.ensemble.servers,
             auth_data=[("digest", each) for each in digests],
-            sasl_options=sasl
-            and {"mechanism": "DIGEST-MD5", "username": user, "password": password},
+            sasl_options=sasl and _sasl_options(*sasl),
             logger=logger,
             use_ssl=bool(cacert or cert),
             check_hostname=bool(cacert or cert),
@@ -199,6 +196,13 @@ class ZooKeeperClient:
             raise SourceError(
                 f"cannot read {path} from ZooKeeper at {self.ensemble}: {type(error).__name__}"
             ) from None
+
+
+def _sasl_options(user: str, password: str) -> dict[str, object]:
+    # DIGEST-MD5 hashes a password as Latin-1 if it can, but pure-sasl always uses UTF-8.
+    encoding = "latin-1" if max(password, default="") <= "\xff" else "utf-8"
+    encoded = password.encode(encoding, "surrogateescape")
+    return {"mechanism": "DIGEST-MD5", "username": user, "password": encoded}
 
 
 class _LastProblem(logging.Handler):

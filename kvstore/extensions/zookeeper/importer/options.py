@@ -118,6 +118,10 @@ def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKe
         if not user:
             raise bad_args("--source-user needs a name and a password: NAME:PASSWORD")
         if options["source_sasl"]:
+            if not user.isascii():
+                raise bad_args(
+                    f"cannot use --source-sasl as {user!r}: use a user with an ASCII name"
+                )
             sasl = user, password
         else:
             digests.append(f"{user}:{password}")

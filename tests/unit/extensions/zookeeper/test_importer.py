@@ -208,6 +208,7 @@ def test_connect_string_is_normalized() -> None:
         ("import-zookeeper zk:65536", "expected HOST:PORT"),
         ("import-zookeeper zk/a//b", "empty or relative segment"),
         ("import-zookeeper zk --source-sasl", "requires a user"),
+        ("import-zookeeper zk --source-sasl --source-user=zoë:secret", "ASCII name"),
         ("import-zookeeper zk --ttl=/a", "expected PATTERN=DURATION"),
         ("import-zookeeper zk --container=locks", "invalid pattern 'locks'"),
         ("import-zookeeper zk --source-digests=missing", "cannot read --source-digests"),
