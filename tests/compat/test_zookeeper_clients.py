@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient, KazooState
-from kazoo.exceptions import NoNodeError
+from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.recipe.cache import TreeCache
 
 from tests.support.real_zookeeper import zkcli
@@ -22,13 +22,23 @@ from tests.support.servers import free_ports
 from tests.support.third_party import kill_each, run
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import ZooKeeperCluster, java, kazoo, program, zookeeper_cluster
+from tests.support.zookeeper_security import PASSWORDS, Security
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
 @pytest.fixture
-def members(tmp_path: Path) -> Iterator[ZooKeeperCluster]:
-    with zookeeper_cluster(tmp_path) as running:
+def security(request: pytest.FixtureRequest, tmp_path: Path) -> Security | None:
+    return Security(tmp_path) if getattr(request, "param", "") == "sasl" else None
+
+
+with_and_without_sasl = pytest.mark.parametrize("security", ["open", "sasl"], indirect=True)
+
+
+@pytest.fixture
+def members(security: Security | None, tmp_path: Path) -> Iterator[ZooKeeperCluster]:
+    flags = [f"--zookeeper-jaas-file={security.jaas}"] if security else []
+    with zookeeper_cluster(tmp_path, *flags) as running:
         yield running
 
 
@@ -69,13 +79,14 @@ AFTER_THE_KILL = (
 )
 
 
-def test_zkcli(members: ZooKeeperCluster, tmp_path: Path) -> None:
+@with_and_without_sasl
+def test_zkcli(members: ZooKeeperCluster, security: Security | None, tmp_path: Path) -> None:
     log = tmp_path / "zkcli.log"
+    argv = zkcli(members.hosts)
+    argv[1:1] = security.client_options("zoë") if security else []
     with (
         log.open("w") as out,
-        subprocess.Popen(
-            zkcli(members.hosts), stdin=subprocess.PIPE, stdout=out, stderr=out, text=True
-        ) as shell,
+        subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True) as shell,
         ExitStack() as stack,
     ):
         stack.callback(shell.kill)
@@ -210,15 +221,18 @@ def test_curator_recipes(members: ZooKeeperCluster) -> None:
     assert output.endswith("curator: all passed\n"), output
 
 
-def test_kafka(members: ZooKeeperCluster, tmp_path: Path) -> None:
+@with_and_without_sasl
+def test_kafka(members: ZooKeeperCluster, security: Security | None, tmp_path: Path) -> None:
     """Two brokers keep their metadata in a chroot, and replace a killed controller."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    options = security.client_options("bob") if security else []
 
     def broker(number: int) -> list[str]:
         settings = {
             "broker.id": number,
             "listeners": f"PLAINTEXT://{addresses[number]}",
             "zookeeper.connect": f"{members.hosts}/kafka",
+            "zookeeper.set.acl": "true" if security else "false",
             "log.dirs": tmp_path / f"broker-{number}",
             "log.cleaner.enable": "false",
             "offsets.topic.num.partitions": 1,
@@ -227,7 +241,7 @@ def test_kafka(members: ZooKeeperCluster, tmp_path: Path) -> None:
         }
         path = tmp_path / f"broker-{number}.properties"
         path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        return [*java("kafka", "kafka.Kafka"), str(path)]
+        return [*java("kafka", "kafka.Kafka", *options), str(path)]
 
     def write_and_read(topic: str, value: str, expected: list[str]) -> None:
         arguments = [",".join(addresses), topic, value, str(len(expected))]
@@ -236,7 +250,8 @@ def test_kafka(members: ZooKeeperCluster, tmp_path: Path) -> None:
         )
         assert done.stdout.split() == expected, done.stderr[-4_000:]
 
-    with kazoo(members.hosts) as zookeeper, ExitStack() as stack:
+    reader = ("ann", PASSWORDS["ann"]) if security else None
+    with kazoo(members.hosts, reader) as zookeeper, ExitStack() as stack:
 
         def read(path: str) -> dict[str, object]:
             try:
@@ -254,6 +269,11 @@ def test_kafka(members: ZooKeeperCluster, tmp_path: Path) -> None:
         write_and_read("orders", "a", ["a"] * 4)
         elected = read("/controller")
         assert elected["brokerid"] == 0
+        if security:
+            acl, _ = zookeeper.get_acls("/kafka/brokers/topics/orders")
+            assert acl == [(31, ("sasl", "bob")), (1, ("world", "anyone"))]
+            with pytest.raises(NoAuthError):
+                zookeeper.delete("/kafka/brokers/ids/0")
 
         kill_each(members.cluster)
         write_and_read("refunds", "b", ["b"] * 4)

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import struct
+import tempfile
+from pathlib import Path
 
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, jaas_users, x509_id
 from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
+from kvstore.store.statemachine.znodes import Acl, ZnodeError
+from kvstore.store.statemachine.znodes.acls import resolved
 from tests.fuzz.registry import Target, stateless
 from tests.support import zookeeper_frames as frames
+from tests.support.certificates import CertificateAuthority
 from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.zookeeper_security import PASSWORDS, SERVER_JAAS, SUBJECTS, sasl_response
 
 __all__ = ("TARGETS",)
 
@@ -40,7 +49,47 @@ def _requests() -> list[bytes]:
     return [frames.frame(request)[4:] for request in requests]
 
 
+def _jaas(data: bytes) -> None:
+    assert jaas_users(data.decode())
+
+
+def _sasl(data: bytes) -> None:
+    exchange = SaslExchange(PASSWORDS)
+    exchange.respond(b"")
+    exchange.respond(data)
+    raise AssertionError("accepted a token that lacks the nonce")
+
+
+def _subject(data: bytes) -> None:
+    assert "\0" not in x509_id(data)
+
+
+def _certificates() -> list[bytes]:
+    with tempfile.TemporaryDirectory() as directory:
+        return [CertificateAuthority(Path(directory)).certificate.public_bytes(Encoding.DER)]
+
+
+def _x509_acl(data: bytes) -> None:
+    acl = (Acl(31, "x509", data.decode(errors="replace")),)
+    assert resolved(acl, ()) == acl
+
+
 TARGETS = (
+    Target("JAAS file", stateless(_jaas), (ValueError,), lambda: [SERVER_JAAS.encode()]),
+    Target(
+        "SASL token",
+        stateless(_sasl),
+        (SaslError,),
+        lambda: list(sasl_response(b'nonce="a"', "ann", PASSWORDS["ann"], "ann")),
+        accepts=False,
+    ),
+    Target("x509 identity", stateless(_subject), (ValueError,), _certificates),
+    Target(
+        "x509 ACL",
+        stateless(_x509_acl),
+        (ZnodeError,),
+        lambda: [each.encode() for each in SUBJECTS[:2]],
+    ),
     Target(
         "ZooKeeper connect request",
         stateless(_connect),

@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, LeaseRevokeRequest
 from kvstore.store.statemachine import CommandKind, StateMachine, run, znodes
+from kvstore.store.statemachine.features import KNOWN, features_payload
 from kvstore.store.statemachine.znodes import Acl, Code, Identity, Operation, Outcome, Stat
 from tests.golden.runner import check
 from tests.support.memory_store import MemoryStore
@@ -52,6 +53,10 @@ class Script:
 
     def identify(self, *identities: Identity) -> Iterator[str]:
         self._identities = identities
+        return iter(())
+
+    def enable(self, feature: str) -> Iterator[str]:
+        self._bench.apply(features_payload({feature: KNOWN[feature]}, []), CommandKind.FEATURES)
         return iter(())
 
     def clock(self, time_ms: int) -> Iterator[str]:

@@ -61,10 +61,13 @@ def zookeeper_cluster(directory: Path, *flags: str) -> Iterator[ZooKeeperCluster
 
 
 @contextmanager
-def kazoo(hosts: str) -> Iterator[KazooClient]:
+def kazoo(hosts: str, sasl: tuple[str, str] | None = None) -> Iterator[KazooClient]:
     """Yields a connected client that reconnects promptly. Its `retry` lasts up to a minute."""
     retry = KazooRetry(max_tries=-1, max_delay=0.5, deadline=60)
-    client = KazooClient(hosts, timeout=30, connection_retry=retry, command_retry=retry)
+    options = sasl and {"mechanism": "DIGEST-MD5", "username": sasl[0], "password": sasl[1]}
+    client = KazooClient(
+        hosts, timeout=30, connection_retry=retry, command_retry=retry, sasl_options=options
+    )
     client.start(timeout=60)
     try:
         yield client

@@ -52,6 +52,10 @@ FOREIGN_NAMES = {
     "kv.local",
     *("aws.env", "ca.crt", "kvstore.kvstore.svc", "tls.crt", "tls.key"),
     *("global.imagePullSecrets", "global.imageRegistry"),  # values of a parent Helm chart
+    # ZooKeeper's security settings.
+    *("java.security.auth.login.config", "enforce.auth.schemes", "superUser.N", "authProvider.N"),
+    *("DigestAuthenticationProvider.superDigest", "X509AuthenticationProvider.superUser"),
+    *("SASLAuthenticationProvider.superPassword", "zookeeper.set.acl"),
     *("jute.maxbuffer", "zkCli.sh", "zookeeper.version"),
     # Settings of ZooKeeper's clients.
     *("application.properties", "spring.application.name", "spring.cloud.zookeeper.discovery.root"),
@@ -74,7 +78,7 @@ FOREIGN_CLASSES = {
     "OutputMaxSize",
     # ZooKeeper's errors.
     *("AuthFailed", "BadArguments", "ConnectionLoss", "InvalidACL", "MarshallingError", "NoAuth"),
-    *("QuotaExceeded", "ReconfigDisabled"),
+    *("QuotaExceeded", "ReconfigDisabled", "SessionClosedRequireAuth"),
 }
 FOREIGN_FLAGS = {
     *("--force-reinstall", "--no-deps"),  # pip

@@ -10,9 +10,18 @@ from kvstore.extensions.doctor.observations import ClusterObservation
 
 
 def default_user(cluster: ClusterObservation) -> Findings:
-    """Reports ports at which other hosts get a user's permissions without credentials."""
+    """Reports ports at which clients without credentials get a user's permissions, or avoid the
+    authentication that other members require."""
+    metric = "kvstore_zookeeper_auth_required"
+    secured = [each.name for each in cluster.responding if each.metrics.value(metric)]
     for member in cluster.responding:
+        if member.name in secured:
+            continue
         flags = member.flags or {}
+        if secured and member.metrics and "listen-zookeeper" in flags:
+            message = f"ZooKeeper clients need no SASL or certificate here, unlike on {secured[0]}"
+            remedy = "Give all members the same --zookeeper-jaas-file and --zookeeper-require-auth."
+            yield Finding("warning", member.name, message, remedy)
         exposed = exposed_urls(without_certificates(flags, "listen-zookeeper"))
         if exposed and member.auth_enabled and "zookeeper-user" in flags:
             message = f"any ZooKeeper client at {exposed} has the permissions of --zookeeper-user"

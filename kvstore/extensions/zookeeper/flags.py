@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 
 from kvstore.base.flag import Flag, FlagType, implemented
 
+FRAME_BYTES_MAX = 0xFFFFF
+"""ZooKeeper's default for `jute.maxbuffer`."""
+
 ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
     implemented(
         "listen-zookeeper",
@@ -79,7 +82,7 @@ ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
     implemented(
         "zookeeper-max-request-bytes",
         FlagType.INT,
-        "1048575",
+        str(FRAME_BYTES_MAX),
         "Maximum size of a ZooKeeper request in bytes, like jute.maxbuffer. --max-request-bytes "
         "must be at least 256 KiB larger.",
         is_extension=True,
@@ -112,7 +115,7 @@ class ZooKeeperSettings:
     """The user of connections without a login or client certificate, or "" for none."""
     min_timeout_ms: int = 4000
     max_timeout_ms: int = 40_000
-    max_request_bytes: int = 0xFFFFF
+    max_request_bytes: int = FRAME_BYTES_MAX
     sasl_passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
     required_schemes: tuple[str, ...] = ()
     """A client needs an identity in one of these schemes, unless there are none."""

@@ -119,9 +119,10 @@ class SaslExchange:
                 "SASL is not supported without --zookeeper-jaas-file; set that flag, or remove the "
                 "client's JAAS configuration"
             )
-        if self.complete or bool(token) != bool(self._nonce) or len(token) > _RESPONSE_BYTES_MAX:
+        if self.complete or len(token) > _RESPONSE_BYTES_MAX:
             raise SaslError("unexpected SASL token; authenticate once, with DIGEST-MD5")
-        if token:
+        # A first token is an attempt to resume an earlier exchange, and gets a new challenge.
+        if self._nonce:
             return self._verify(_directives(token))
         self._nonce = base64.b64encode(secrets.token_bytes(30))
         return b'realm="%b",nonce="%b",charset=utf-8,algorithm=md5-sess' % (_REALM, self._nonce)

@@ -46,6 +46,11 @@ class ZooKeeperListener:
         self._stopped = False
         self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)
         api.authenticator.subscribers.append(self._on_auth_change)
+        if settings.required_schemes and not self.policy.enabled:
+            _LOG.warning(
+                "ZooKeeper clients must authenticate, but the etcd API gives its clients the same "
+                "nodes while authentication is disabled; run `kvstore auth enable`"
+            )
 
     def listen(self, bound: socket.socket, tls: Callable[[_Factory], _Factory] | None) -> None:
         """Starts accepting connections on a socket, and takes ownership of it."""

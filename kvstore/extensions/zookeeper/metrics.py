@@ -62,6 +62,11 @@ class ZooKeeperMetrics(Collector):
                 "ZooKeeper requests in progress.",
                 self.outstanding,
             ),
+            (
+                "kvstore_zookeeper_auth_required",
+                "Whether ZooKeeper clients must authenticate with SASL or a certificate.",
+                int(bool(server.settings.required_schemes)),
+            ),
         ):
             yield GaugeMetricFamily(name, text, value)
         yield CounterMetricFamily(

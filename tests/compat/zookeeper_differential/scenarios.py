@@ -8,7 +8,7 @@ from collections.abc import Callable
 from tests.compat.zookeeper_differential.protocol import Connection, Request, frame, handshake
 from tests.compat.zookeeper_differential.transcript import OPEN, Response, Session, Transcript
 from tests.support.time_limits import until
-from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL
+from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, sasl_response
 
 
 def _wait_until_deleted(session: Session, path: str) -> None:
@@ -219,8 +219,10 @@ def sasl_logins(transcript: Transcript) -> None:
         session = Session(transcript)
         session.sasl(user, password)
         session.expect_close()
-    for token in (b"\x60\x82\x02\x00", b"\0ann\0ann-secret"):  # GSSAPI and PLAIN
+    replayed, _ = sasl_response(b'nonce="earlier"', "ann", PASSWORDS["ann"])
+    for token in (replayed, b"\0ann\0ann-secret", b""):
         session = Session(transcript)
+        session.exchange(("sasl", token))  # The response is a random challenge.
         session.send(("sasl", token))
         session.expect_close()
     for scheme in ("sasl", "super", "x509"):

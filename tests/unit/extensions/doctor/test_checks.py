@@ -73,6 +73,14 @@ def test_zookeeper_user_opens_the_port_to_anyone(address: str, is_open: bool) ->
     assert any("without TLS" in each for each in messages) == is_open
 
 
+def test_zookeeper_authentication_must_be_required_on_every_member() -> None:
+    flags = {"listen-zookeeper": "https://10.0.0.1:2281", "zookeeper-user": "<redacted>"}
+    secured = member("a", "kvstore_zookeeper_auth_required 1", flags=flags, auth_enabled=True)
+    other = member("b", "kvstore_zookeeper_sessions 0", flags={"listen-zookeeper": "127.0.0.1:1"})
+    assert status("ports", secured) == status("ports", other) == "ok"
+    assert status("ports", secured, other) == "warning"
+
+
 def test_plaintext_passwords() -> None:
     flags = {"listen-client-urls": "http://10.0.0.1:1"}
     assert status("ports", member(flags=flags, auth_enabled=True)) == "warning"

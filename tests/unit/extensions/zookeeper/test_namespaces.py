@@ -18,7 +18,7 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import OPEN_ACL, Create, Delete, Reap, SetData
+from kvstore.store.statemachine.znodes import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.records import (
     EPHEMERAL,
@@ -122,9 +122,14 @@ async def test_a_stored_name_yields_to_a_namespace(tmp_path: Path) -> None:
 
 
 @SERVICES
+@pytest.mark.parametrize("is_super", [False, True])
 @on_leaping_loop
-async def test_the_port_denies_every_change(tmp_path: Path, namespace: str, directory: str) -> None:
+async def test_the_port_denies_every_change(
+    tmp_path: Path, namespace: str, directory: str, is_super: bool
+) -> None:
     async with secured(tmp_path) as (member, client):
+        if is_super:
+            client.session.identities.extend(SUPER)
         await member.register(web(namespace))
         await lists(member, directory, {"web-1": REAL})
         path = f"{directory}/web-1"
