@@ -40,8 +40,7 @@ def documented_commands(ensemble: str, jaas: Path) -> list[list[str]]:
 
 @contextmanager
 def logged_in(hosts: str, user: str) -> Iterator[KazooClient]:
-    sasl = {"mechanism": "DIGEST-MD5", "username": user, "password": PASSWORDS[user]}
-    with kazoo(hosts, sasl_options=sasl, default_acl=CREATOR_ALL_ACL) as client:
+    with kazoo(hosts, (user, PASSWORDS[user]), default_acl=CREATOR_ALL_ACL) as client:
         yield client
 
 

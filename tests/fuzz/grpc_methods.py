@@ -33,6 +33,7 @@ from kvstore.pb import (
     tokens_pb2,
     v3election_pb2,
     v3lock_pb2,
+    zookeeper_pb2,
 )
 from kvstore.security.certificates import make_request, new_key
 from kvstore.security.secret_encryption import SecretCipher
@@ -379,6 +380,9 @@ def requests() -> dict[str, Sequence[Any]]:
         election + "Resign": (v3election_pb2.ResignRequest(leader=leader),),
         "/grpc.health.v1.Health/Check": (health_pb2.HealthCheckRequest(service=""),),
         "/grpc.health.v1.Health/Watch": (health_pb2.HealthCheckRequest(service="etcd"),),
+        "/kvstore.zookeeper.v1.ZooKeeper/RaiseRevision": (
+            zookeeper_pb2.RaiseRevisionRequest(revision=2**32),
+        ),
         **{
             f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo": (
                 reflection_request(list_services="*"),
@@ -400,7 +404,6 @@ _NEVER_ACCEPT = (
     "/etcdserverpb.Cluster/MemberPromote",
     "/etcdserverpb.Maintenance/Downgrade",
     "/kvstore.zookeeper.v1.ZooKeeper/ImportNodes",
-    "/kvstore.zookeeper.v1.ZooKeeper/RaiseRevision",
 )
 
 

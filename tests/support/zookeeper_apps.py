@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import dns.message
 import dns.query
@@ -61,12 +62,12 @@ def zookeeper_cluster(directory: Path, *flags: str) -> Iterator[ZooKeeperCluster
 
 
 @contextmanager
-def kazoo(hosts: str, sasl: tuple[str, str] | None = None) -> Iterator[KazooClient]:
+def kazoo(hosts: str, sasl: tuple[str, str] | None = None, **more: Any) -> Iterator[KazooClient]:
     """Yields a connected client that reconnects promptly. Its `retry` lasts up to a minute."""
     retry = KazooRetry(max_tries=-1, max_delay=0.5, deadline=60)
     options = sasl and {"mechanism": "DIGEST-MD5", "username": sasl[0], "password": sasl[1]}
     client = KazooClient(
-        hosts, timeout=30, connection_retry=retry, command_retry=retry, sasl_options=options
+        hosts, timeout=30, connection_retry=retry, command_retry=retry, sasl_options=options, **more
     )
     client.start(timeout=60)
     try:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from google.protobuf.message import DecodeError
+
 from kvstore import errors
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
@@ -103,6 +105,8 @@ def _raise_revision(pending: PendingState, payload: bytes) -> bytes:
     if pending.permissions is not None:
         pending.permissions.require_admin()
     revision = int.from_bytes(payload)
+    if len(payload) != 8 or revision > 2**62:
+        raise DecodeError(f"invalid revision {payload[:16].hex()} (hex)")
     if revision > pending.revision:
         # Watchers, caches and etcd's backup format all take the revision from the last change.
         key = b"%s%019d" % (REVISION_GAPS_PREFIX, revision)

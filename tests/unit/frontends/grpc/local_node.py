@@ -69,8 +69,8 @@ class LocalUsers(Users):
     def subscribe(self, callback: Callable[[AuthState, Any], None]) -> None:
         self.callback = callback
 
-    async def _allow(self, _feature: str) -> None:
-        features = features_payload({"auth": KNOWN["auth"]}, [MEMBER_ID])
+    async def _allow(self, feature: str) -> None:
+        features = features_payload({feature: KNOWN[feature]}, [MEMBER_ID])
         await self._node.write_async(CommandKind.FEATURES, features)
 
 
@@ -110,6 +110,7 @@ class LocalNode:
         self.metrics = Metrics()
         self.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
+        self.features = SimpleNamespace(demand=self.users._allow)
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),
             renew_if_permitted=self._renew_if_permitted,
