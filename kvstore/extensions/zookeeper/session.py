@@ -57,7 +57,6 @@ from kvstore.store.node.limits import SLICE_S
 from kvstore.store.node.node import CommandKind
 from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, Job, StateView
 from kvstore.store.statemachine.znodes import (
-    SUPER,
     Code,
     EventType,
     Identity,
@@ -340,7 +339,7 @@ class Session(Pipeline):
             self._respond()
         elif kind is WhoAmI:
             users = [
-                Identity(scheme, name.partition(":")[0] if scheme == "digest" else name)
+                Identity(scheme, {"digest": name.partition(":")[0], "super": ""}.get(scheme, name))
                 for scheme, name in self.identities
             ]
             self._respond(body=jute.identities_body(users))
@@ -635,7 +634,7 @@ class Session(Pipeline):
         """Adds a verified identity. Returns false if not all members support it."""
         settings, added = self._host.settings, [identity]
         if identity in settings.super_users:
-            added.extend(SUPER)
+            added.append(Identity("super", identity.id if identity.scheme == "x509" else ""))
         is_gated = identity.scheme == "sasl" or identity in settings.super_users
         if is_gated and (problem := await self._tree.enable_security()):
             self.client.warn(f"cannot accept SASL or super users yet: {problem}")
