@@ -7,6 +7,18 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class RaiseRevisionRequest(_message.Message):
+    __slots__ = ("revision",)
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+
+class RaiseRevisionResponse(_message.Message):
+    __slots__ = ("revision",)
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+
 class ImportNodesRequest(_message.Message):
     __slots__ = ("nodes", "overwrite", "dry_run")
     NODES_FIELD_NUMBER: _ClassVar[int]
@@ -52,10 +64,12 @@ class Acl(_message.Message):
     def __init__(self, perms: _Optional[int] = ..., scheme: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
 class ImportNodesResponse(_message.Message):
-    __slots__ = ("results",)
+    __slots__ = ("results", "max_node_bytes")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    MAX_NODE_BYTES_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[NodeResult]
-    def __init__(self, results: _Optional[_Iterable[_Union[NodeResult, _Mapping]]] = ...) -> None: ...
+    max_node_bytes: int
+    def __init__(self, results: _Optional[_Iterable[_Union[NodeResult, _Mapping]]] = ..., max_node_bytes: _Optional[int] = ...) -> None: ...
 
 class NodeResult(_message.Message):
     __slots__ = ("outcome", "reason", "children")

@@ -39,8 +39,14 @@ LEASE_CHECKPOINTS: Final = "lease-checkpoints"
 """Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS
 command."""
 
+RAISE_REVISION: Final = "raise-revision"
+"""Skipping revisions: the RAISE_REVISION command."""
+
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
+
+ZOOKEEPER_SECURITY: Final = "zookeeper-security"
+"""The `sasl` and `x509` ACL schemes in ZNODES commands, and sessions of a super user."""
 
 ZOOKEEPER_DISABLED: Final = EtcdError(
     Code.FAILED_PRECONDITION,
@@ -52,12 +58,24 @@ KNOWN: Final[dict[str, str]] = {
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
     ACL_TOKENS: "0.2.0 (a build that supports Consul's ACL tokens)",
+    RAISE_REVISION: "0.2.0 (a build that has import-zookeeper --raise-revision)",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
+    ZOOKEEPER_SECURITY: "0.2.0 (a build that has --zookeeper-jaas-file)",
     LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset((AUTH, ACL_TOKENS, HEALTH_RESERVE, ZOOKEEPER, LEASE_CHECKPOINTS))
+ON_DEMAND: Final = frozenset(
+    (
+        AUTH,
+        ACL_TOKENS,
+        HEALTH_RESERVE,
+        ZOOKEEPER,
+        ZOOKEEPER_SECURITY,
+        LEASE_CHECKPOINTS,
+        RAISE_REVISION,
+    )
+)
 """The features that the leader does not enable automatically."""
 
 

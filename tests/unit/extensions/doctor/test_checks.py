@@ -39,6 +39,16 @@ def test_quorum_margin(up: int, down: int, expected: str) -> None:
     assert status("quorum", *(member(str(number)) for number in range(up)), *missing) == expected
 
 
+@pytest.mark.parametrize(
+    ("retention", "percent", "expected"),
+    [("1h", "0", "warning"), ("1h", "50", "ok"), ("0", "50", "ok")],
+)
+def test_zookeeper_needs_compaction_by_size(retention: str, percent: str, expected: str) -> None:
+    flags = {"listen-zookeeper": "127.0.0.1:1", "auto-compaction-retention": retention}
+    flags["auto-compaction-quota-percent"] = percent
+    assert status("compaction", member(flags=flags, revision=2**32)) == expected
+
+
 def test_learners_add_no_margin() -> None:
     members = (member("a"), member("b"), member("c", is_learner=True), MemberObservation("d", ""))
     assert status("quorum", *members) == "critical"
@@ -71,6 +81,14 @@ def test_zookeeper_user_opens_the_port_to_anyone(address: str, is_open: bool) ->
     messages = [each.message for each in run_checks(cluster)["ports"]]
     assert any("--zookeeper-user" in each for each in messages) == is_open
     assert any("without TLS" in each for each in messages) == is_open
+
+
+def test_zookeeper_authentication_must_be_required_on_every_member() -> None:
+    flags = {"listen-zookeeper": "https://10.0.0.1:2281", "zookeeper-user": "<redacted>"}
+    secured = member("a", "kvstore_zookeeper_auth_required 1", flags=flags, auth_enabled=True)
+    other = member("b", "kvstore_zookeeper_sessions 0", flags={"listen-zookeeper": "127.0.0.1:1"})
+    assert status("ports", secured) == status("ports", other) == "ok"
+    assert status("ports", secured, other) == "warning"
 
 
 def test_plaintext_passwords() -> None:

@@ -120,7 +120,7 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
     source = Source({**copied, "/zookeeper": b"", "/deleted": NodeMissingError()})
     for path, (data, _) in left_out.items():
         source.nodes |= {path: data, f"{path}/child": b""}
-    source.acls = {"/masked": [(31, "digest", "a:x")], "/sasl": [(31, "sasl", "a")]}
+    source.acls = {"/masked": [(31, "digest", "a:x")], "/sasl": [(31, "sasl", "a@b@c")]}
     source.created["/q"] = 2**30 + 5  # overflows cversion
     options: dict[str, Any] = {"exclude": ["/cach*"], "containers": ["/l*k"]}
     reported = {path: outcome for path, (_, outcome) in left_out.items()}
@@ -137,6 +137,19 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
         assert queue and (queue.data, queue.ctime, queue.mtime, queue.version) == (None, 10, 20, 3)
         created = await tree.write([Create("/q/n-", flags=CreateMode.PERSISTENT_SEQUENTIAL)])
         assert created.results[0].path == "/q/n-1073741829"
+
+
+@on_loop
+async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
+    source: Any = Source({"/": b"", "/a": b""})
+    source.zxid = 0x5_0000_1234
+    async with member(tmp_path) as (tree, address):
+        await copy(source, address, raise_revision=True, dry_run=True)
+        assert tree.node.revision < 100 and "raise-revision" not in tree.node.machine.features
+        for _ in range(2):
+            await copy(source, address, raise_revision=True)
+            node = await tree.read(lambda view: view.get("/a"))
+            assert node and node.stat.czxid == tree.node.revision == 0x6_0000_0001
 
 
 @on_loop
@@ -194,6 +207,8 @@ def test_connect_string_is_normalized() -> None:
         ("import-zookeeper http://zk", "expected HOST:PORT"),
         ("import-zookeeper zk:65536", "expected HOST:PORT"),
         ("import-zookeeper zk/a//b", "empty or relative segment"),
+        ("import-zookeeper zk --source-sasl", "requires a user"),
+        ("import-zookeeper zk --source-sasl --source-user=zoë:secret", "ASCII name"),
         ("import-zookeeper zk --ttl=/a", "expected PATTERN=DURATION"),
         ("import-zookeeper zk --container=locks", "invalid pattern 'locks'"),
         ("import-zookeeper zk --source-digests=missing", "cannot read --source-digests"),
