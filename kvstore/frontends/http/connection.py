@@ -65,6 +65,8 @@ class HttpConnection(asyncio.Protocol):
         self._fast = site.fast
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
+        self._scanned = 0
+        """The bytes of an incomplete head that have been searched for its end."""
         self._request: Request | None = None
         self.task: asyncio.Task[None] | None = None
         self._parked: ParkedQuery | None = None
@@ -168,11 +170,14 @@ class HttpConnection(asyncio.Protocol):
         data = self._channel.input
         if data[0] in HEAD_END:  # empty lines may precede a request
             self._channel.take(len(data) - len(data.lstrip(HEAD_END)))
-        if (end := data.find(HEAD_END)) < 0:
+        if (end := data.find(HEAD_END, max(self._scanned - 3, 0))) < 0:
             if len(data) > HEAD_BYTES_MAX or len(data) - data.rfind(b"\n") > LINE_BYTES_MAX + 2:
                 raise BadRequestError("the request line or a header is too long")
-            validate(data[:LINE_BYTES_MAX])
+            if self._scanned < LINE_BYTES_MAX:
+                validate(data[:LINE_BYTES_MAX])
+            self._scanned = len(data)
             return False
+        self._scanned = 0
         head = self._channel.take(end + 4)
         line_end = head.find(b"\r\n")
         self._line, raw = head[:line_end], head[line_end:end]
@@ -232,7 +237,7 @@ class HttpConnection(asyncio.Protocol):
         is_reusable, public = False, cast("web.Request", request)
         try:
             try:
-                if "Expect" in request.headers and request.version is HttpVersion11:
+                if request.headers.get("Expect") and request.version is HttpVersion11:
                     self._continue(request)
                 response = await self._site.handler(public)
             except Exception as error:
@@ -245,6 +250,9 @@ class HttpConnection(asyncio.Protocol):
             is_reusable = self._finish(request, response)
             if request.content.left or not request.content.is_eof():
                 is_reusable &= await self._drain(request)
+        except asyncio.CancelledError:
+            # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
+            is_reusable = False
         except Exception:
             _LOG.exception("cannot send an HTTP response; please report this error")
         finally:

@@ -123,7 +123,9 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._release()
         self._closing = True
-        self._protocol.connection_lost(error)
+        protocol, self._protocol = self._protocol, asyncio.Protocol()  # breaks a reference cycle
+        self.data_received = self._protocol.data_received  # type: ignore[method-assign]
+        protocol.connection_lost(error)
 
     # Transport interface, called by HTTP.
 

@@ -33,7 +33,7 @@ from kvstore.frontends.http.request_head import (
 )
 
 WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
-_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})(?:;[\t -~]*)?")
+_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})(?:;[\t -~\x80-\xff]*)?")
 _TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
 _LINES_PER_ITERATION: Final = 256
 _WITHOUT_BODY: Final = (204, 304)
@@ -278,6 +278,8 @@ async def start_stream(request: web.Request, response: web.StreamResponse) -> Wr
 
 def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray) -> None:
     """Writes a response with the current date. A large body is not copied."""
+    if transport.is_closing():
+        return
     date = _date_line(int(time.time()))
     if len(body) <= SMALL_BYTES:
         transport.write(b"".join((head, date, body)))

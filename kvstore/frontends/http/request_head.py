@@ -18,7 +18,7 @@ HEAD_END: Final = b"\r\n\r\n"
 CHUNKED: Final = -1
 
 _PLAIN_LINE: Final = re.compile(r"(GET|PUT|POST|DELETE) (/[!-~]*) HTTP/1\.(1)")
-_LINE: Final = re.compile(r"([A-Z_-]+) +(?:https?://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
+_LINE: Final = re.compile(r"([A-Z_-]+) +(?:[A-Za-z]+://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
 _SINGLETONS: Final = ("Content-Type", "Host", "Transfer-Encoding")
 _PER_REQUEST: Final = re.compile(
     rb"\r\n(?:traceparent|tracestate|b3|baggage|x-amzn-trace-id|x-b3-[a-z]+|x-request-id):[^\r]*",

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
+import weakref
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -18,9 +20,10 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
-from kvstore.frontends.http import server
+from kvstore.frontends.http import connection, server
 from kvstore.frontends.http.connection import PIPELINED_MAX
 from kvstore.frontends.http.replays import ReplayCache
+from kvstore.frontends.http.request_head import LINE_BYTES_MAX
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.node.users import MEMBER
@@ -227,8 +230,7 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         while not (idle.closed and partial.closed):
             now = asyncio.get_running_loop().time()
             busy.feed(VALUE)
-            connection = busy.protocol.get_protocol()
-            assert busy.closed or connection._idle_since >= now
+            assert busy.closed or busy.protocol.get_protocol()._idle_since >= now
             await asyncio.sleep(0)
         assert not any(sock.closed for sock in blocked)
         site.change()
@@ -402,3 +404,55 @@ async def test_a_half_close_before_the_server_is_ready() -> None:
         early.hand_over(site._connect)
         await until(lambda: sock.closed)
         assert bodies(sock) == [b"1  None"]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        get("HTTP://ok/value"),
+        get("ws://ok/value"),
+        get("/value", "Expect: "),
+        PUT + b'Transfer-Encoding: chunked\r\n\r\n1;a="\xe9"\r\na\r\n0\r\n\r\n',
+    ],
+)
+@on_loop
+async def test_rare_valid_requests(data: bytes) -> None:
+    async with serving_site() as site:
+        assert [each[0] for each in await site.talk([data, VALUE])] == [b"200"] * 2
+
+
+@pytest.mark.parametrize("data", [b"", VALUE, BLOCKING, put(b"abc")[:-1], b"x y\r\n\r\n"])
+@on_loop
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(data: bytes) -> None:
+    async with serving_site() as site:
+        gc.disable()
+        try:
+            sock = site.connect(data)
+            await site.idle(sock)
+            sock.lose()
+            transport, sock.protocol = weakref.ref(sock.protocol), None
+            await settle(8)
+            assert transport() is None
+        finally:
+            gc.enable()
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_head_in_pieces_is_not_parsed_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "validate", validate := Mock())
+    data = get("/value", *["A: " + "a" * 8000] * 8)
+    pieces = [data[at : at + 100] for at in range(0, len(data), 100)]
+    async with serving_site() as site:
+        assert len(await site.talk([*pieces, VALUE])) == 2
+        assert validate.call_count <= LINE_BYTES_MAX // 100 + 1
+        assert len(await site.talk([bytes([each]) for each in (b"\r\n" + VALUE) * 2])) == 2
+
+
+@on_loop
+async def test_a_stream_does_not_start_on_a_closed_socket() -> None:
+    async with serving_site() as site:
+        sock = site.connect(get("/stream/a"))
+        sock.abort()  # uvloop reports the loss one iteration later, and raises for a write
+        await site.idle(sock)
+        assert not sock.written
