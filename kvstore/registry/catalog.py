@@ -44,7 +44,7 @@ from kvstore.registry.catalog_entries import (
 from kvstore.registry.catalog_tables import KeyTable, TableCallback, TableSpec
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
-from kvstore.registry.response_cache import ANY_SERVICE, ResponseCache
+from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
 from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
@@ -326,6 +326,8 @@ class Catalog:
         if service is not None:
             self.responses.invalidate(service)
             self.responses.invalidate(ANY_SERVICE)
+            if delta is None:
+                self.responses.invalidate(ANY_UNREPORTED)
 
     def _attach_expected(self, entry: CatalogEntry) -> None:
         expected = self._expected.get(entry.name)

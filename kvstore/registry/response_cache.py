@@ -9,6 +9,7 @@ built now. The catalog invalidates these, and clears the cache when it reloads:
 
     a `ServiceName`    the service's instances, settings, self-preservation record or invalid keys
     `ANY_SERVICE`      the same for any service
+    `ANY_UNREPORTED`   any such write that yields no delta, as when only a revision changes
 
 Invalidation takes constant time. Many values are freed over several event loop iterations, during
 which each lookup checks that its value is still listed under all of its dependencies.
@@ -37,6 +38,7 @@ from kvstore.registry.limits import (
 V = TypeVar("V")
 
 ANY_SERVICE: Final = "any service"
+ANY_UNREPORTED: Final = "any unreported write"
 _EVERYTHING: Final = object()
 """A dependency of every value."""
 

@@ -50,6 +50,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
 from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.response_cache import ANY_UNREPORTED
 
 _LOG = logging.getLogger(__name__)
 
@@ -268,8 +269,8 @@ class AgentReads:
         async def render() -> tuple[bytes, int]:
             return (body := json_body(await build(req), pretty=pretty)), len(body)
 
-        cache = self._reader.by_node
-        return ConsulResult(body=await cache.load(key, (node_dependency(node),), render))
+        depends_on = node_dependency(node), ANY_UNREPORTED
+        return ConsulResult(body=await self._reader.by_node.load(key, depends_on, render))
 
     async def _services(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = read_filter(req.text("filter"), AGENT_SERVICES)

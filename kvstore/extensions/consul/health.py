@@ -14,6 +14,7 @@ from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_c
 from kvstore.extensions.consul.service_rows import json_item, json_items
 from kvstore.extensions.consul.view import ANY_STATE, node_dependency, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.registry.response_cache import ANY_UNREPORTED
 
 Rows = list[dict[str, Any]]
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")
@@ -105,7 +106,8 @@ class HealthEndpoints:
         parts = []
         async for name in time_sliced(nodes):
             if (part := cache.get(key := (name, query))) is None:
-                part = await cache.load(key, (node_dependency(name),), partial(render, name))
+                depends_on = node_dependency(name), ANY_UNREPORTED
+                part = await cache.load(key, depends_on, partial(render, name))
             if part:
                 parts.append(part)
         return await joined(parts, pretty=pretty)

@@ -8,6 +8,11 @@ import pytest
 
 from kvstore.extensions.consul import health
 from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul.model.keys import prefix_end
+from kvstore.extensions.consul.storage import read_ranges, write
+from kvstore.frontends.grpc.keys import put_op
+from kvstore.model.names import SERVICES_PREFIX
+from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured
 from tests.unit.store.node.on_loop import on_loop
@@ -83,9 +88,37 @@ async def test_cached_reads_see_writes_through_other_members(tmp_path):
             f"kv/k?acquire={session}",
             f"session/destroy/{session}",
         ]
-        for number, write in enumerate(writes):
-            await api("abc"[number % 3]).put(write)
+        for number, target in enumerate(writes):
+            await api("abc"[number % 3]).put(target)
             for member in "abc":
                 for path in ("kv/k", "kv/?recurse", "session/list") * 2:
                     assert await api(member).get(path) == await api(Connection="close").get(path)
         assert all(each.fast_path.served >= 12 for each in api.opened.servers.values())
+
+
+@on_loop
+async def test_lists_show_the_index_of_a_write_that_changes_nothing(tmp_path):
+    async with serving(tmp_path) as api:
+        await api.register("web", Check={"TTL": "1h"})
+        node = (await api.opened.world.leader()).node
+        request = RangeRequest(key=SERVICES_PREFIX, range_end=prefix_end(SERVICES_PREFIX))
+        (kv,) = (await read_ranges(node, [request]))[1][0].kvs
+        for _ in range(2):
+            await write(node, TxnRequest(success=[put_op(kv.key, kv.value, kv.lease)]))
+            (check,) = await api.get("health/checks/web")
+            assert check["ModifyIndex"] > kv.mod_revision
+            assert check in await api.get("health/state/any")
+            assert check in await api.get(f"health/node/{check['Node']}")
+            assert check in (await api.get("agent/checks")).values()
+
+
+@on_loop
+async def test_cached_keys_are_denied_after_the_token_is_deleted(tmp_path):
+    async with secured(tmp_path) as root:
+        await root.put("kv/k", b"secret")
+        app = await client_with(root, "app", rules("key_prefix k read"))
+        paths = ("kv/k", "kv/k?stale", "kv/k?recurse", "kv/k?keys&consistent")
+        for path in paths * 2:
+            assert await app.get(path)
+        await root.request("DELETE", f"acl/token/{(await app.get('acl/token/self'))['AccessorID']}")
+        assert [(await app.request("GET", path)).status for path in paths] == [403] * len(paths)
