@@ -18,7 +18,7 @@ HEAD_END: Final = b"\r\n\r\n"
 CHUNKED: Final = -1
 
 _PLAIN_LINE: Final = re.compile(r"(GET|PUT|POST|DELETE) (/[!-~]*) HTTP/1\.(1)")
-_LINE: Final = re.compile(r"([A-Z_-]+) +(?:https?://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
+_LINE: Final = re.compile(r"([A-Z_-]+) +(?:[A-Za-z]+://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
 _SINGLETONS: Final = ("Host", "Transfer-Encoding")
 """Of other headers, the first applies, as in Go. Terraform sends Content-Type twice."""
 _PER_REQUEST: Final = re.compile(
