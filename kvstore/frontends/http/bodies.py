@@ -80,6 +80,17 @@ def allow_anonymous() -> None:
     """A no-op authentication check, for endpoints that accept anonymous bodies."""
 
 
+async def discard_body(request: web.Request, timeout_s: float) -> bool:
+    """Discards the rest of a body. Returns whether it ended in time."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            while await request.content.readany():
+                pass
+    except (TimeoutError, BadRequestError):
+        return False
+    return True
+
+
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content

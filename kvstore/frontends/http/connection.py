@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, cast
 from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
+from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.fast_path import Exchange, FastPath
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
@@ -248,8 +249,8 @@ class HttpConnection(asyncio.Protocol):
                 for hook in request.app.on_response_prepare:
                     await hook(public, response)
             is_reusable = self._finish(request, response)
-            if request.content.left or not request.content.is_eof():
-                is_reusable &= await self._drain(request)
+            if request.has_unread_body:
+                is_reusable &= await discard_body(public, self._site.linger_s)
         except asyncio.CancelledError:
             # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
             is_reusable = False
@@ -295,16 +296,6 @@ class HttpConnection(asyncio.Protocol):
                 request.exchange, head if is_plain else b"", body, len(self._head.raw)
             )
         return request.keep_alive
-
-    async def _drain(self, request: Request) -> bool:
-        """Discards the rest of a body for a while. Returns whether it has ended."""
-        try:
-            async with asyncio.timeout(self._site.linger_s):
-                while await request.content.readany():
-                    pass
-        except (TimeoutError, BadRequestError):
-            return False
-        return True
 
     def _end_request(self) -> None:
         request, self._request = self._request, None

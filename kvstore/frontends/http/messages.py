@@ -199,6 +199,10 @@ class Request:
         self._values[key] = value
 
     @property
+    def has_unread_body(self) -> bool:
+        return self.content.left > 0 or not self.content.is_eof()
+
+    @property
     def version(self) -> object:
         return HttpVersion10 if self._is_old else HttpVersion11
 
