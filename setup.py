@@ -42,13 +42,13 @@ COMPILED = {
     "read_queue stages threads deferred_replication",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
-    "kvstore/frontends/dns": "responder ttl_tracker udp wire",
+    "kvstore/frontends/dns": "responder udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
     "kvstore/extensions/consul": "body_fields change_index check_definitions "
     "check_states filtering kv kv_operations nodes request response rows service_rows view",
-    "kvstore/frontends/http": "connection fast_path messages request_head",
+    "kvstore/frontends/http": "connection fast_path messages",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "keys services",
     "kvstore/model": "foreign_names instances names registration times",

@@ -30,7 +30,7 @@ from kvstore.frontends.grpc.address import ListenError, _split
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import length_delimited
 from kvstore.frontends.grpc.limits import TXN_INLINE_BYTES, TXN_LEVELS_MAX
-from kvstore.frontends.grpc.txn_depth import nesting_depth
+from kvstore.frontends.grpc.validation import nesting_depth
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
 from kvstore.server.config import build_config

@@ -18,7 +18,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.go_values import BadValueError, parse_bool
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
     is_service_visible,
     is_visible,

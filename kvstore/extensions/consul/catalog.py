@@ -7,7 +7,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     is_visible,
     rules_of,
 )

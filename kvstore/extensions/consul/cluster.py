@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from kvstore import __version__
 from kvstore.errors import EtcdError, detach
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
     is_visible,
 )

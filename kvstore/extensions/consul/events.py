@@ -18,7 +18,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )

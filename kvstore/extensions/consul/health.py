@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from kvstore.extensions.consul.acl.access import is_service_visible, rules_of
+from kvstore.extensions.consul.acl import is_service_visible, rules_of
 from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
 from kvstore.extensions.consul.lookups import ServiceReader, joined, requested_service
 from kvstore.extensions.consul.request import ConsulRequest

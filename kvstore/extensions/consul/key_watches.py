@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     rules_of,
 )
 from kvstore.extensions.consul.request import ConsulRequest

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     is_instance_visible,
     is_service_visible,
     is_visible,

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.federation.datacenters import Datacenters

@@ -19,7 +19,7 @@ from typing import TypeAlias, TypeVar
 
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     is_instance_visible,
 )
 from kvstore.extensions.consul.filtering import Predicate

@@ -11,7 +11,7 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )

@@ -12,7 +12,7 @@ from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.model.keys import key_text

@@ -12,7 +12,7 @@ from typing import Any, Final
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl.access import (
+from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read

@@ -4,8 +4,22 @@ Start with the routes in `app`. `model` converts between Eureka's records and in
 `importer` reads an existing Eureka server.
 """
 
+from __future__ import annotations
+
 from kvstore.base.extension import Extension, LocalPort
-from kvstore.extensions.eureka.flags import EUREKA_FLAGS
+from kvstore.base.flag import Flag, FlagType, implemented
+
+EUREKA_FLAGS: tuple[Flag, ...] = (
+    implemented(
+        "listen-eureka",
+        FlagType.LIST,
+        "",
+        "Addresses on which to serve the Eureka REST API, such as 127.0.0.1:8761 or "
+        "https://127.0.0.1:8762.",
+        is_extension=True,
+    ),
+)
+
 
 EXTENSION = Extension(
     __name__,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import getrandbits
+from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from dns.rcode import Rcode
@@ -35,7 +36,6 @@ from kvstore.frontends.dns.name_sources import Deferred, QuerySource, RemoteSour
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
 from kvstore.frontends.dns.reverse import ReverseIndex, Run
 from kvstore.frontends.dns.settings import DnsSettings
-from kvstore.frontends.dns.ttl_tracker import TtlTracker
 from kvstore.frontends.dns.wire import (
     EncodedAnswer,
     MalformedQuery,
@@ -433,3 +433,49 @@ class ResponseCache(BoundedCache[bytes, CacheEntry]):
 
 def _size(entry: CacheEntry) -> int:
     return OVERHEAD_BYTES + 3 * entry.encoded.size + NODE_BYTES * named_nodes(entry.basis)
+
+
+# ---- cached answers ------------------------------------------------------------------------------
+# Tracks which services may still be in clients' DNS caches. Clients can use an answer until its TTL
+# expires and never acknowledge a change.
+
+
+_MARGIN_S: Final = 1.0
+"""Margin added to a TTL: resolvers count whole seconds, and a client may still be about to use an
+answer with TTL 0."""
+_PRUNE_THRESHOLD: Final = 1_000
+"""Number of tracked services at which expired entries are first pruned."""
+
+
+class TtlTracker:
+    """Expiry times of the answers that one member has sent."""
+
+    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
+        self._clock = clock
+        self._until: dict[ServiceName, float] = {}
+        self._all_until = 0.0
+        self._prune_at = _PRUNE_THRESHOLD
+
+    def assume_all(self, ttl_s: float) -> None:
+        """Assumes that every service is cached for `ttl_s`. Used after a restart, which loses the
+        record of earlier answers."""
+        self._all_until = self._clock() + ttl_s + _MARGIN_S
+
+    def record(self, answer: EncodedAnswer) -> None:
+        """Records that an answer containing a service's instances was sent."""
+        until = self._clock() + answer.ttl_s + _MARGIN_S
+        for service in answer.services:
+            if until > self._until.get(service, 0.0):
+                self._until[service] = until
+                if len(self._until) > self._prune_at:
+                    self._prune()
+
+    def _prune(self) -> None:
+        now = self._clock()
+        self._until = {name: until for name, until in self._until.items() if until > now}
+        self._prune_at = max(_PRUNE_THRESHOLD, 2 * len(self._until))
+
+    def clients(self, service: ServiceName) -> int:
+        """Returns 1 if an answer for the service may still be cached, otherwise 0. The real number
+        of clients is unknown, because resolvers query on behalf of others."""
+        return int(self._clock() < max(self._until.get(service, 0.0), self._all_until))

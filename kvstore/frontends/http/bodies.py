@@ -23,7 +23,7 @@ from kvstore.base.request_budget import (
     read_timeout_s,
 )
 from kvstore.errors import Code, EtcdError
-from kvstore.frontends.http.request_head import BadRequestError
+from kvstore.frontends.http.messages import BadRequestError
 
 T = TypeVar("T")
 _BODY: Final = web.RequestKey("body", bytes)

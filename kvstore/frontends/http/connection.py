@@ -20,17 +20,19 @@ from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.fast_path import Exchange, FastPath
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
-from kvstore.frontends.http.messages import Channel, Request, send
-from kvstore.frontends.http.replays import Replay, ReplayKey
-from kvstore.frontends.http.request_head import (
+from kvstore.frontends.http.messages import (
     CHUNKED,
     HEAD_BYTES_MAX,
     HEAD_END,
     LINE_BYTES_MAX,
     BadRequestError,
+    Channel,
+    Request,
     RequestHead,
+    send,
     validate,
 )
+from kvstore.frontends.http.replays import Replay, ReplayKey
 from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
 from kvstore.security.settings import certificate_user
 

@@ -22,8 +22,8 @@ from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import connection, server
 from kvstore.frontends.http.connection import PIPELINED_MAX
+from kvstore.frontends.http.messages import LINE_BYTES_MAX
 from kvstore.frontends.http.replays import ReplayCache
-from kvstore.frontends.http.request_head import LINE_BYTES_MAX
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.node.users import MEMBER

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.frontends.dns.ttl_tracker import TtlTracker
+from kvstore.frontends.dns.responder import TtlTracker
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
