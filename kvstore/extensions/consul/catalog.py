@@ -79,6 +79,9 @@ class CatalogEndpoints:
         async def build() -> dict[str, list[str]]:
             found = {}
             async for label, name, tags in time_sliced(self._view.services()):
+                if req.permissions is None and not filtered:
+                    found[name] = tags
+                    continue
                 service = ServiceName(DEFAULT_NAMESPACE, label)
                 to_user, spellings = may_read(req.permissions, service), self._view.spellings(label)
                 names = [
@@ -126,13 +129,16 @@ class CatalogEndpoints:
 
         async def build() -> SharedBody:
             cache, pretty, parts = self._reader.by_node, req.has("pretty"), []
-            async for listed in time_sliced(await self._reader.nodes(req)):
-                if predicate is not None and not predicate(node_row(listed, self._datacenter)):
-                    continue
-                if (part := cache.get(key := (listed.name, pretty))) is None:
-                    node = self._view.node(listed.name) or listed  # it may have changed since
-                    part = json_item(node_row(node, self._datacenter), pretty=pretty)
-                    cache.put(key, part, len(part), (node_dependency(node.name),))
+            async for name in time_sliced(await self._reader.node_names(req)):
+                part = cache.get(key := (name, pretty))
+                if part is None or predicate is not None:
+                    node = self._view.node(name)
+                    row = node and node_row(node, self._datacenter)
+                    if not row or (predicate is not None and not predicate(row)):
+                        continue
+                    if part is None:
+                        part = json_item(row, pretty=pretty)
+                        cache.put(key, part, len(part), (node_dependency(name),))
                 parts.append(part)
             return await joined(parts, pretty=pretty)
 

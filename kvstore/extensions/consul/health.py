@@ -77,8 +77,8 @@ class HealthEndpoints:
         predicate = read_filter(req.text("filter"), CHECKS)
 
         async def build() -> SharedBody:
-            nodes = await self._reader.nodes(req, only_failing=state not in _HEALTHY_TOO)
-            return await self._list(req, [each.name for each in nodes], state, predicate)
+            nodes = await self._reader.node_names(req, only_failing=state not in _HEALTHY_TOO)
+            return await self._list(req, nodes, state, predicate)
 
         return await self._reader.blocking_query(req, topic_of("state", state), build)
 

@@ -154,7 +154,7 @@ class KeyStore:
     def _may_read(self) -> Callable[[bytes], bool]:
         """Returns a test of the client's current permission to read a store key."""
         permissions, cut = self._authenticator.permissions(), len(self._prefix)
-        if permissions is None:
+        if permissions is None or (permissions.rules and permissions.rules.reads_all("key")):
             return bool  # no key is empty
         return lambda key: is_record_visible(permissions, "key", key[cut:], key)
 

@@ -51,6 +51,7 @@ from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+from kvstore.store.node.users import UserPermissions
 
 T = TypeVar("T")
 Row = dict[str, Any]
@@ -208,6 +209,12 @@ class ServiceReader:
                 found.append(node)
         return self.near_first(req, found, lambda node: node.name)
 
+    async def node_names(self, req: ConsulRequest, *, only_failing: bool = False) -> list[str]:
+        """Returns the names of `nodes`."""
+        if req.permissions is None and not req.has("node-meta"):
+            return self.near_first(req, self.view.node_names(only_failing=only_failing), str)
+        return [each.name for each in await self.nodes(req, only_failing=only_failing)]
+
     def is_node_visible(self, req: ConsulRequest, name: str) -> bool:
         """A user may read the nodes that have a service which the user may read."""
         if req.permissions is None or req.permissions.rules is not None:
@@ -235,7 +242,14 @@ class ServiceReader:
         if req.has("consistent"):
             await self._catalog.catch_up()
         await self.view.settle()
-        req.permissions = self._context.authenticator.permissions()
+        req.permissions = self.permissions()
+
+    def permissions(self) -> UserPermissions | None:
+        """Returns the client's permissions, or None if they hide nothing in the catalog. All such
+        clients share cached responses."""
+        rules = rules_of(permissions := self._context.authenticator.permissions())
+        reads_all = rules is not None and rules.reads_all("service") and rules.reads_all("node")
+        return None if reads_all else permissions
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
         """Returns the topic's index. If the client's is current, first blocks until a change or the
@@ -247,6 +261,7 @@ class ServiceReader:
                 await change_index.wait(topic, req.index, seconds)
             await self.view.settle()
             await req.authenticate(self._context.authenticator)
+            req.permissions = self.permissions()
         return change_index.index(topic)
 
     async def blocking_query(

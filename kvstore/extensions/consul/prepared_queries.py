@@ -198,7 +198,7 @@ class QueryEndpoints:
         """Executes or explains a query. Executing needs read access only to the service; explaining
         needs read access to the query."""
         revision, queries = await self._read(only_readable=build == self._explain)
-        req.permissions = self._authenticator.permissions()  # the read has caught up
+        req.permissions = self._reader.permissions()  # the read has caught up
         if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
             raise _error("prepared query templates can only be resolved by name, not by ID")
         query = find_query(queries, name_or_id)

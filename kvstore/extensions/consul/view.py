@@ -380,8 +380,6 @@ class ConsulView:
         self._update_failing(name, before, after)
         if self._responses.size:
             self._invalidate_instance(name, nodes, derived)
-            if SERVICES in topics:
-                self._responses.invalidate(SERVICES)
         self.change_index.advance(topics, revision)
 
     def _invalidate_instance(
@@ -411,10 +409,12 @@ class ConsulView:
         service = self._services.get(label)
         if service is None:
             service = self._services[label] = _ServiceCounts()
-        if after is not None:
-            service.count(after, 1)
-        if before is not None:
-            service.count(before, -1)
+        for visible, by in ((after, 1), (before, -1)):
+            distinct = len(service.names) + len(service.tags)
+            if visible is not None:
+                service.count(visible, by)
+            if len(service.names) + len(service.tags) != distinct:
+                self._responses.invalidate(SERVICES)
         if not service.names:
             del self._services[label]
 

@@ -63,6 +63,12 @@ class RuleSet:
         self.can_write: bool = Access.WRITE in self._access.values() or any(
             each.can_write for each in shared
         )
+        denied = {key[0] for key in self._not_writable if self._access[key] == Access.DENY}
+        self._denied: set[str] = denied.union(*(each._denied for each in shared))
+
+    def reads_all(self, resource: str) -> bool:
+        """Returns whether every resource of a type is readable."""
+        return resource not in self._denied and self.match(resource, b"", exact=False)[0] >= 0
 
     def match(self, resource: str, name: bytes, *, exact: bool = True) -> tuple[float, int]:
         """Returns how specific the applicable rule is, and its access. A rule for the exact name

@@ -86,6 +86,13 @@ def test_precedence():
             letter for letter, each in levels.items() if merged.allows("key", name.encode(), each)
         ), name
     assert not merged.allows("service", b"x", Access.READ)
+    for specs, expected in (
+        (["key_prefix  read", "node a deny"], True),
+        (["key_prefix  write", "key a deny"], False),
+        (["key  read", "key_prefix a read"], False),
+    ):
+        shared = RuleSet(parse_rules(rules(*specs)).rules)
+        assert shared.reads_all("key") == RuleSet((), (shared,)).reads_all("key") == expected
 
 
 @pytest.mark.parametrize(
