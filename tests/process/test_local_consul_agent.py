@@ -230,6 +230,46 @@ def test_clients_have_only_their_own_token_or_the_default_token(site):
 
 
 @pytest.mark.slow
+def test_a_deleted_token_hides_no_failure(site):
+    site.secure()
+    member, operator = site.member, Api(site.local.port, site.member.token)
+    node = {"NodeIdentities": [{"NodeName": "host", "Datacenter": "dc1"}]}
+    site.start(f"--token={member.put('acl/token', node)['SecretID']}")
+    token = member.put("acl/token", {**node, "ServiceIdentities": [{"ServiceName": "app"}]})
+    client, check = Api(site.local.port, token["SecretID"]), {"TTL": "1h", "Status": "passing"}
+    client.put(REGISTER, {**APP, "Check": check})
+    client.put("agent/check/register", {"Name": "disk", **check})
+    until(lambda: [*member.checks().values()] == ["passing"] * 3, "all are registered")
+    member.get(f"acl/token/{token['AccessorID']}", "DELETE")
+    operator.put("agent/check/fail/service:app")
+    until(lambda: not member.get("health/service/app?passing"), "the service gets no traffic")
+    operator.put("agent/check/fail/disk")
+    until(lambda: member.checks()["disk"] == "critical", "the node's check fails")
+    operator.put(REGISTER, APP)
+    until(lambda: member.checks().get("service:app") == "critical", "a new token restores it")
+
+
+@pytest.mark.slow
+def test_only_reads_and_ttl_updates_are_authorized_without_members(site):
+    local = site.local
+    site.start()
+    writes = (REGISTER, "agent/reload", "agent/maintenance?enable=false")
+    for path in writes:
+        local.put(path, APP)
+    local.get("agent/checks")
+    site.cluster.servers[0].kill()
+    writes += (
+        "agent/service/deregister/app",
+        "agent/service/maintenance/app?enable=true",
+        "agent/check/deregister/service:app",
+    )
+    with ThreadPoolExecutor(len(writes)) as pool:
+        assert set(pool.map(lambda path: local.send("PUT", path, APP)[0], writes)) == {500}
+    local.put("agent/check/pass/service:app")
+    assert [each["Status"] for each in local.get("agent/checks").values()] == ["passing"]
+
+
+@pytest.mark.slow
 def test_clients_do_not_get_the_identity_in_the_agents_certificate(tmp_path):
     certs, (port,) = tmp_path / "certs", free_ports(1)
     for words in (("init", certs), ("user", "root", certs)):

@@ -196,23 +196,28 @@ class LocalApi(HttpApi):
     # ---- authorization ---------------------------------------------------------------------
 
     async def _allowed(
-        self, req: ConsulRequest, access: str, resources: Iterable[Resource]
+        self,
+        req: ConsulRequest,
+        access: str,
+        resources: Iterable[Resource],
+        *,
+        is_ttl_update: bool = False,
     ) -> set[Resource]:
         """Returns the resources to which the client has this access.
 
-        While no member responds, their last decisions apply, as with Consul's default
-        `down_policy`. Otherwise an outage would make every TTL check fail.
+        While no member responds, their last decisions apply to reads, and to TTL updates so that an
+        outage does not fail every TTL check. Other writes fail: the token may have been revoked.
         """
         keys = {
             each: sha256(ascii((req.token, access, each)).encode()).digest() for each in resources
         }
         known = {each: self._decisions.get(key) for each, key in keys.items()}
-        is_known = None not in known.values()
+        may_repeat = (access == "read" or is_ttl_update) and None not in known.values()
         try:
-            async with asyncio.timeout(limits.SYNC_WAIT_S if is_known else None):
+            async with asyncio.timeout(limits.SYNC_WAIT_S if may_repeat else None):
                 decisions = await self._authorize(req.token, access, list(keys))
         except (NoMemberError, TimeoutError):
-            if not is_known:
+            if not may_repeat:
                 raise
             return {each for each in keys if known[each]}
         except ApiError:
@@ -235,13 +240,18 @@ class LocalApi(HttpApi):
         return allowed
 
     async def _require(
-        self, req: ConsulRequest, access: str, needed: Callable[[], Collection[Resource]]
+        self,
+        req: ConsulRequest,
+        access: str,
+        needed: Callable[[], Collection[Resource]],
+        *,
+        is_ttl_update: bool = False,
     ) -> None:
         """Raises unless the client has access to all that is `needed`, which can change while the
         members decide. The caller must not wait before it acts."""
         allowed: set[Resource] = set()
         while missing := set(needed()) - allowed:
-            allowed |= await self._allowed(req, access, missing)
+            allowed |= await self._allowed(req, access, missing, is_ttl_update=is_ttl_update)
             for kind, name in missing - allowed:
                 raise ApiError(
                     HTTPStatus.FORBIDDEN,
@@ -363,7 +373,12 @@ class LocalApi(HttpApi):
             status, output = body.get("Status", ""), body.get("Output", "")
         if status not in STATUSES:
             raise ValueError(f"Invalid check status: '{status}'")
-        await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
+        await self._require(
+            req,
+            "write",
+            lambda: [self._owner(self._check(req.name).service_id)],
+            is_ttl_update=True,
+        )
         check = self._check(req.name)
         if check.definition.kind != "ttl":
             raise ApiError(

@@ -154,7 +154,7 @@ class CatalogSync:
         # The node's checks go first and removals last, so that nothing is briefly too healthy.
         for check in outdated:
             if not check.service_id:
-                await self._write_checks(f"check {check.id!r}", {}, [check], self._token_of(check))
+                await self._write_checks(f"check {check.id!r}", {}, [check], self._tokens_of(check))
         owners = {each.service_id for each in outdated}
         for id_ in () if self.is_leaving else list(state.services):
             if service := state.services.get(id_):
@@ -198,11 +198,16 @@ class CatalogSync:
             del row["Output"]
         return not _includes(stored, row)
 
-    def _token_of(self, check: LocalCheck) -> str:
-        """Returns the token for a check of the node. Maintenance mode was authorized when it began,
-        and must outlast the operator's token."""
+    def _tokens_of(self, check: LocalCheck) -> Sequence[str]:
+        """Returns the tokens for a check of the node. It was authorized when it was added, so
+        maintenance mode and failures must outlast the client's token."""
         is_own = check.from_file or check.is_maintenance
-        return check.fields.get("Token") or (self.tokens.agent if is_own else self.tokens.default)
+        token = check.fields.get("Token") or (self.tokens.agent if is_own else self.tokens.default)
+        return (token,) if check.status == "passing" else (token, self.tokens.agent)
+
+    def _is_unreported_failure(self, check: LocalCheck) -> bool:
+        stored = self._checks.get(check.id, {}).get("Status")
+        return check.status != "passing" and stored not in (check.status, "critical")
 
     async def _write_service(self, id_: str, service: LocalService, has_new_results: bool) -> None:
         token = service.fields["Token"] or (
@@ -214,22 +219,25 @@ class CatalogSync:
         if has_new_results or not is_current:
             body = {} if is_current else {"Service": service.row}
             if await self._write_checks(
-                f"service {id_!r}", body, self._state.checks_of(id_), token
+                f"service {id_!r}", body, self._state.checks_of(id_), (token,)
             ):
                 self._services[id_], service.is_pending = dict(service.row), False
+            elif any(map(self._is_unreported_failure, self._state.checks_of(id_))):
+                # Its token may have expired. The agent's can remove a service, but not update it.
+                await self._deregister({"ServiceID": id_}, token)
 
     async def _write_checks(
-        self, what: str, body: Row, checks: Sequence[LocalCheck], token: str
+        self, what: str, body: Row, checks: Sequence[LocalCheck], tokens: Sequence[str]
     ) -> bool:
         # Members store the results one by one, so failures go first.
         rows = sorted(map(_catalog_check, checks), key=lambda row: row["Status"] != "critical")
         self._check_owners.update((each.id, each.service_id) for each in checks)
         body = {**body, "Address": self.node.address, "SkipNodeUpdate": True, "Checks": rows}
-        written = await self._write("register", what, body, (token,))
+        written = await self._write("register", what, body, tokens)
         if not written and " is too large: " in self._last_error:  # the status matters most
             for row in rows:
                 row["Output"] = "too large for the catalog; see /v1/agent/checks"
-            written = await self._write("register", what, body, (token,))
+            written = await self._write("register", what, body, tokens)
         if written:
             self._checks.update((row["CheckID"], row) for row in rows)
         return written
