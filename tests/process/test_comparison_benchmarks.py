@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.comparison.results import Document
+from benchmarks.consul_requests import ROWS
 from tests.support.builds import ROOT
 from tests.support.tools import require
 
@@ -37,6 +38,13 @@ def test_discovery(tmp_path: Path) -> None:
         "health": http, "dns": dns, "wake": pair, "register": pair,
         "health-churn": http, "dns-churn": dns,
     }  # fmt: skip
+
+
+def test_consul_requests(tmp_path: Path) -> None:
+    for program in ("consul", "wrk"):
+        require(program)
+    rows = measured("consul_requests", tmp_path, "--instances=200", "--acl=on")
+    assert rows == {row.name: {"source", "consul"} for row in ROWS}
 
 
 def test_etcd_tool(tmp_path: Path) -> None:

@@ -321,8 +321,11 @@ class LocalState:
                 left_s = min(expires - time.time(), check.fields["TTL"])
                 check.status = status if left_s > 0 else "critical"
                 self._expire_after(check, left_s)
-        for service in self.services.values():
-            service.is_pending = False  # the catalog's overridden tags outlast a restart
+        # The catalog's overridden tags outlast a restart, unless the file's have been edited.
+        saved_tags = json.loads(content).get("file_tags")
+        for id_, service in self.services.items():
+            tags = service.fields.get("Tags")
+            service.is_pending = isinstance(saved_tags, dict) and saved_tags.get(id_, tags) != tags
 
     async def try_save(self) -> str:
         """Makes the state durable. Logs and returns the reason if that fails."""
@@ -346,6 +349,11 @@ class LocalState:
             "format": _FORMAT,
             "services": [each.fields for each in self.services.values() if not each.from_file],
             "checks": [each.fields for each in self.checks.values() if not each.from_file],
+            "file_tags": {
+                id_: each.fields.get("Tags")
+                for id_, each in self.services.items()
+                if each.from_file
+            },
             "results": {
                 each.id: (each.status, each.output, each.expiry.when() + to_unix_s)
                 for each in self.checks.values()

@@ -218,9 +218,10 @@ class CatalogSync:
         is_current = not service.is_pending and _includes(self._services.get(id_, {}), service.row)
         if has_new_results or not is_current:
             body = {} if is_current else {"Service": service.row}
-            if await self._write_checks(
-                f"service {id_!r}", body, self._state.checks_of(id_), (token,)
-            ):
+            checks = self._state.checks_of(id_)
+            own_tokens = [each.fields.get("Token") for each in checks] if is_current else []
+            tokens = token, *filter(None, own_tokens)
+            if await self._write_checks(f"service {id_!r}", body, checks, tokens):
                 self._services[id_], service.is_pending = dict(service.row), False
             elif any(map(self._is_unreported_failure, self._state.checks_of(id_))):
                 # Its token may have expired. The agent's can remove a service, but not update it.
