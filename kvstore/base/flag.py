@@ -47,6 +47,8 @@ class Flag:
     """Whether the flag is a kvstore extension that etcd does not have."""
     choices: tuple[str, ...] = ()
     """The values that etcd accepts, or empty if it accepts any."""
+    is_secret: bool = False
+    """Whether /debug/vars must hide the value. Only flags of extensions can be secret."""
 
     def parse(self, text: str) -> Value:
         """Parses a value of this flag. Raises BadValueError."""
@@ -77,8 +79,10 @@ def implemented(
     *,
     aliases: tuple[str, ...] = (),
     is_extension: bool = False,
+    is_secret: bool = False,
 ) -> Flag:
-    return Flag(name, type, default, help, FlagSupport.IMPLEMENTED, "", aliases, is_extension)
+    kind = FlagSupport.IMPLEMENTED
+    return Flag(name, type, default, help, kind, "", aliases, is_extension, is_secret=is_secret)
 
 
 def ignored(

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 from kazoo.exceptions import NoAuthError
 from kazoo.security import CREATOR_ALL_ACL
 
 from kvstore.client import Client, users
+from kvstore.extensions.zookeeper.identities import digest_id
 from tests.compat.test_etcd_histories import member_flags
 from tests.compat.zookeeper_differential.protocol import Request
 from tests.compat.zookeeper_differential.transcript import OPEN, Session, Transcript
@@ -32,6 +34,7 @@ CREATOR = [(31, "auth", "")]
 REQUIRED = "SessionClosedRequireAuth"
 READ = ("exists", "/", False)
 WRITE = ("setData", "/", b"", -1)
+SUPER_DIGEST = digest_id(SUPER_CREDENTIAL.encode())
 LIMIT = 2 * 1024 * 1024
 
 
@@ -69,6 +72,7 @@ def member(security: Security) -> Iterator[Member]:
     log = security.directory / "audit.log"
     flags = [*security.flags(port, tls_port), *limit_flags(LIMIT), f"--audit-log={log}"]
     flags += ["--zookeeper-user=guest", "--bcrypt-cost=4"]
+    flags += ["-zookeeper-super-digest", SUPER_DIGEST]  # Again, in the other syntax.
     with make_cluster(security.directory, extra=flags) as cluster:
         (server,) = cluster.servers
         with Client(server.endpoint) as client:
@@ -77,7 +81,7 @@ def member(security: Security) -> Iterator[Member]:
             token = client.call(users.token_create("root", "root"))
         with Client(server.endpoint, token=token) as root:
             yield Member(server, port, log, root)
-        for text in ("Traceback", *PASSWORDS.values()):
+        for text in ("Traceback", SUPER_DIGEST, *PASSWORDS.values()):
             assert text not in server.log() + log.read_text()
 
 
@@ -90,6 +94,13 @@ def test_kazoo(member: Member) -> None:
     with kazoo(hosts, ("admin", PASSWORDS["admin"])) as admin:
         assert admin.get_acls("/private")[0] == [(31, ("sasl", "zoë"))]
     until(lambda: member.audited(user="zoë", auth="sasl", path="/private"))
+
+
+def test_super_digest_is_not_published(member: Member) -> None:
+    with urlopen(f"http://{member.server.endpoint}/debug/vars") as response:
+        text = response.read().decode()
+    assert SUPER_DIGEST not in text
+    assert text.count("<redacted>") == 2 and "--zookeeper-user=guest" in text
 
 
 def test_sasl_is_required_by_default(member: Member, clients: Clients) -> None:

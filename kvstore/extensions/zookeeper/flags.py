@@ -64,6 +64,7 @@ ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
         "",
         "Digest identity to which ZooKeeper's ACLs do not apply, as USER:HASH.",
         is_extension=True,
+        is_secret=True,
     ),
     implemented(
         "zookeeper-sasl-super-users",

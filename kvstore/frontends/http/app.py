@@ -17,6 +17,7 @@ from aiohttp.typedefs import Handler
 from prometheus_client import Metric
 from prometheus_client.samples import Sample
 
+from kvstore.base.extension import installed
 from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.http.api_base import plain_text
@@ -137,7 +138,7 @@ class _Endpoints:
     async def variables(self, _request: web.Request) -> web.Response:
         """Serves etcd's debug variables, except Go's memory statistics."""
         debug_vars = {
-            "cmdline": sys.argv,
+            "cmdline": _redacted_command_line(),
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "raft.status": raft_status(self._node),
         }
@@ -151,6 +152,19 @@ class _Endpoints:
         content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
         body = self._exposition.write(with_aliases(self._metrics.registry.collect()), content_type)
         return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+
+
+def _redacted_command_line() -> list[str]:
+    flags = (flag for each in installed() for group in each.flags.values() for flag in group)
+    secret = {name for flag in flags if flag.is_secret for name in (flag.name, *flag.aliases)}
+    words = list(sys.argv)
+    for at, word in enumerate(sys.argv):
+        name, equals, _ = word.partition("=")
+        if at and sys.argv[at - 1].lstrip("-") in secret:
+            words[at] = "<redacted>"
+        elif equals and name.lstrip("-") in secret:
+            words[at] = f"{name}=<redacted>"
+    return words
 
 
 def _json(value: dict[str, str]) -> str:
