@@ -82,6 +82,9 @@ def fragmentation(cluster: ClusterObservation) -> Findings:
 
 def compaction(cluster: ClusterObservation) -> Findings:
     """Reports a history that grows without limit."""
+    flags = (each.flags or {} for each in cluster.responding)
+    if any(each.get("auto-compaction-quota-percent", "0") != "0" for each in flags):
+        return  # Compaction by size also runs on followers.
     remedy = "Start every member with --auto-compaction-retention=1h."
     enabled = {
         each.name: bool(each.flags.get("auto-compaction-retention", "0").strip("0.hms"))
@@ -92,9 +95,6 @@ def compaction(cluster: ClusterObservation) -> Findings:
         for name in (name for name, on in enabled.items() if not on):
             message = "has no automatic compaction, so compaction stops while it is the leader"
             yield Finding("warning", name, message, remedy)
-        return
-    flags = (each.flags or {} for each in cluster.responding)
-    if any(each.get("auto-compaction-quota-percent", "0") != "0" for each in flags):
         return
     states = [
         (each.revision, int(compacted))

@@ -49,6 +49,13 @@ def test_zookeeper_needs_compaction_by_size(retention: str, percent: str, expect
     assert status("compaction", member(flags=flags, revision=2**32)) == expected
 
 
+def test_compaction_by_size_does_not_depend_on_the_leader() -> None:
+    by_time = member("a", flags={"auto-compaction-retention": "1h"})
+    by_size = member("b", flags={"auto-compaction-quota-percent": "50"})
+    assert status("compaction", by_time, by_size) == "ok"
+    assert status("compaction", by_time, member("b", flags={})) == "warning"
+
+
 def test_learners_add_no_margin() -> None:
     members = (member("a"), member("b"), member("c", is_learner=True), MemberObservation("d", ""))
     assert status("quorum", *members) == "critical"
