@@ -40,7 +40,9 @@ ALLOWED = {
     # grpcio takes the deadline for connecting as a time of day.
     "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
-    "kvstore/frontends/http/replays.py": 1,
+    "kvstore/frontends/http/messages.py": 1,
+    # A TTL result outlasts a restart of the agent or its host, by at most its TTL.
+    "kvstore/extensions/consul/local_agent/state.py": 2,
     # Spans have timestamps.
     "kvstore/extensions/tracing/requests.py": 1,
     # A saved backup records when it was taken.

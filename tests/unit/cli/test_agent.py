@@ -15,11 +15,17 @@ from kvstore.cli.options import DURATION, GlobalOption
 RUN = agent.get_command(click.Context(agent), "run")
 assert RUN is not None
 ALLOWED_WITH_CONFIG = {"config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level"}
+LISTENER_FLAGS = (
+    *("--consul-endpoints", "--listen-dns", "--dns-endpoints", "--node", "--data-dir"),
+    *("--enable-script-checks", "--host-whitelist"),
+)
+"""Like --listen-consul, these apply to the host rather than to a service."""
 PER_SERVICE_OPTIONS = [
     option
     for option in RUN.params
     if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
     if option.name not in ALLOWED_WITH_CONFIG
+    if option.opts[0] not in ("--listen-consul", *LISTENER_FLAGS)
 ]
 
 
@@ -27,6 +33,11 @@ def usage_error(*words: str) -> str:
     done = CliRunner().invoke(cli, ["agent", "run", *words])
     assert done.exit_code == 2, done.output
     return done.output
+
+
+@pytest.mark.parametrize("flag", LISTENER_FLAGS)
+def test_flags_of_the_listener_are_not_ignored_without_it(flag: str) -> None:
+    assert f"{flag} requires --listen-consul" in usage_error("--service=db", flag, "1")
 
 
 @pytest.mark.parametrize("option", PER_SERVICE_OPTIONS, ids=lambda option: option.opts[0])
