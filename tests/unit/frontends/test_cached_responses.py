@@ -320,6 +320,7 @@ async def compare(member: Member, target: Any, token: str) -> None:
 
 
 @on_loop
+@pytest.mark.patches
 @pytest.mark.parametrize(
     ("seed", "rounds"),
     [(0, 2), *(pytest.param(n, 12, marks=pytest.mark.slow) for n in range(1, 9))],
@@ -346,6 +347,7 @@ async def test_cached_responses_equal_uncached(
         assert all(server.fast_path.served for server in member.servers)
 
 
+@pytest.mark.patches
 @on_loop
 async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
     async def register(service: str, number: int, port: int) -> None:
