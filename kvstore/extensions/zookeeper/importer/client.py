@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import logging
 import re
+import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -143,7 +144,10 @@ class ZooKeeperClient:
         """Closes the session, if there is one."""
         kazoo, self._kazoo = self._kazoo, None
         if kazoo is not None:
-            await asyncio.to_thread(self._stop, kazoo)
+            # kazoo joins its threads without a timeout.
+            stopping = threading.Thread(target=self._stop, args=(kazoo,), daemon=True)
+            stopping.start()
+            await asyncio.to_thread(stopping.join, limits.ZOOKEEPER_CONNECT_S)
 
     def _stop(self, kazoo: Any) -> None:
         try:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import quote_plus
 
 import pytest
@@ -21,6 +23,8 @@ from kvstore.extensions.zookeeper.component import ZooKeeperService
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
+    ZooKeeperClient,
+    ZooKeeperCredentials,
     parse_ensemble,
 )
 from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
@@ -222,3 +226,16 @@ def test_connect_string_is_normalized() -> None:
 def test_invalid_arguments(command: str, message: str) -> None:
     result = CliRunner().invoke(cli, command.replace("zk", "127.0.0.1").split())
     assert result.exit_code == 128 and message in result.output and "secret" not in result.output
+
+
+@on_loop
+async def test_a_session_that_does_not_close_is_abandoned(monkeypatch):
+    monkeypatch.setattr("kvstore.agent.importer.limits.ZOOKEEPER_CONNECT_S", 0.01)
+    client, release = (
+        ZooKeeperClient(parse_ensemble("a"), ZooKeeperCredentials()),
+        threading.Event(),
+    )
+    kazoo = client._kazoo = Mock(stop=lambda: release.wait(30))
+    await client.close()
+    assert not kazoo.close.called
+    release.set()
