@@ -263,7 +263,7 @@ class PortsCollector(_LazyCollector):
             rejected.add_metric([each.port], each.refused)
         served = CounterMetricFamily(
             "kvstore_http_fast_path_responses",
-            "HTTP responses sent from a recording instead of by aiohttp, by listener type.",
+            "HTTP responses sent from a recording instead of by a handler, by listener type.",
             labels=["port"],
         )
         for port, count in sorted(served_by_port().items()):
