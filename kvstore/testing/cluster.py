@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 
 __all__ = ("ClusterStartError", "Member", "TemporaryCluster")
 
-_PORTS = range(10_000, 32_768)
-"""Below the ephemeral range, so that a restarted member finds its ports free."""
+_PORTS = range(10_003, 32_768, 4)
+"""Below the ephemeral range, so that a restarted member finds its ports free. Round numbers and the
+two ports after them are left to other servers, which may have chosen one but not bound it yet."""
 _START_ATTEMPTS = 3
 _LOG_TAIL_CHARS = 2000
 

@@ -29,7 +29,8 @@ READY = "ready to serve client requests"
 
 _PORTS = range(10_000, 32_000, 4)
 """Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
-is used, because by default a member also binds its client port plus two."""
+is used, because by default a member also binds its client port plus two. Sidecars use the port
+between those, and `kvstore.testing` the one after."""
 _PORT_RANGES = 8
 _taken = itertools.count(random.randrange(len(_PORTS)))
 
@@ -52,14 +53,19 @@ def _own_ports() -> tuple[Sequence[int], socket.socket | None]:
     return _PORTS, None
 
 
+os.register_at_fork(after_in_child=_own_ports.cache_clear)
+
+
 def free_ports(count: int) -> list[int]:
     """Returns distinct ports that were just free. Ports are reused as late as possible."""
     ports, _ = _own_ports()
     found: list[int] = []
     while len(found) < count:
         port = ports[next(_taken) % len(ports)]
-        with socket.socket() as one, contextlib.suppress(OSError):
-            one.bind(("127.0.0.1", port))
+        tcp, udp = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
+        with tcp, udp, contextlib.suppress(OSError):
+            tcp.bind(("127.0.0.1", port))
+            udp.bind(("127.0.0.1", port))
             found.append(port)
     return found
 
