@@ -41,6 +41,9 @@ class Access(IntEnum):
     """Not for rules: the need to write every name with a prefix."""
 
 
+_DENY: Final = int(Access.DENY)
+
+
 class Rule(NamedTuple):
     """Access to the resources of one type with a name or a prefix."""
 
@@ -65,10 +68,11 @@ class RuleSet:
         )
         denied = {key[0] for key in self._not_writable if self._access[key] == Access.DENY}
         self._denied: set[str] = denied.union(*(each._denied for each in shared))
+        self.reads_catalog = self.reads_all("service") and self.reads_all("node")
 
-    def reads_all(self, resource: str) -> bool:
-        """Returns whether every resource of a type is readable."""
-        return resource not in self._denied and self.match(resource, b"", exact=False)[0] >= 0
+    def reads_all(self, resource: str, prefix: bytes = b"") -> bool:
+        """Returns whether every resource with a prefix is certain to be readable."""
+        return resource not in self._denied and self.match(resource, prefix, exact=False)[0] >= 0
 
     def match(self, resource: str, name: bytes, *, exact: bool = True) -> tuple[float, int]:
         """Returns how specific the applicable rule is, and its access. A rule for the exact name
@@ -78,7 +82,7 @@ class RuleSet:
             best = max(best, each.match(resource, name, exact=exact))
         return best
 
-    def _own_match(self, resource: str, name: bytes, exact: bool) -> tuple[float, int]:
+    def _own_match(self, resource: str, name: bytes, exact: bool = True) -> tuple[float, int]:
         if exact and (access := self._access.get((resource, name, False))):
             return float("inf"), access
         for length in self._prefix_lengths:
@@ -90,8 +94,9 @@ class RuleSet:
 
     def allows(self, resource: str, name: bytes, access: int) -> bool:
         """Returns whether the rules grant at least `access`."""
-        if access != Access.WRITE_PREFIX:
-            return access <= self.match(resource, name)[1] < Access.DENY
+        if access <= _DENY:
+            match = self.match if self._shared else self._own_match
+            return access <= match(resource, name)[1] < _DENY
         return all(
             self.match(resource, each, exact=not is_prefix)[1] == Access.WRITE
             for _, each, is_prefix in ((resource, name, True), *self._restrictions(resource, name))

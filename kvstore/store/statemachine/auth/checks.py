@@ -48,11 +48,11 @@ def check_txn(permissions: UserPermissions, txn: ReadTxn, request: Any) -> Job[N
     todo = [request]
     while todo:
         part = todo.pop()
-        for compare in part.compare:
+        for compare in part.compare[:]:  # Slices are faster to iterate.
             permissions.read(compare.key, compare.range_end)
         left -= len(part.compare)
         for branch in (part.success, part.failure):
-            for op in branch:
+            for op in branch[:]:
                 left -= 1
                 if left <= 0:
                     left = SLICE_OPERATIONS

@@ -36,6 +36,7 @@ class AuthMethod(IntEnum):
 _HEAD: Final = struct.Struct(">BBQI")
 """The command kind, the authentication method, `at` and the length of the name."""
 _HEAD_BYTES: Final = _HEAD.size
+_pack: Final = msgpack.Packer().pack
 
 
 class Principal:
@@ -58,7 +59,7 @@ class Principal:
         """The resource type, name and access of each permission that an ACL token must have."""
         self.scope = scope
         """The key ranges that the request may use if the token has them."""
-        name = msgpack.packb((user, needs, scope)) if method is AuthMethod.ACL else user.encode()
+        name = _pack((user, needs, scope)) if method is AuthMethod.ACL else user.encode()
         self.packed = _HEAD.pack(0, method, at, len(name))[1:] + name
         """The serialized principal, which follows the command kind in a log entry."""
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
 from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, NO_ACLS, AclTable
 from kvstore.store.statemachine.auth.permissions import (
@@ -30,6 +32,7 @@ READ_WRITE: Final = 2
 _CACHE_MAX: Final = 10_000
 """The maximum number of principals whose permissions are cached."""
 _CACHED_PRINCIPAL_BYTES_MAX: Final = 1024
+_key_ranges: Final = lru_cache(KeyRanges)
 
 
 class Permission(NamedTuple):
@@ -84,8 +87,6 @@ _FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens", "a
 class AuthState:
     """All users, roles and tokens. The mappings are never modified in place."""
 
-    __slots__ = (*_FIELDS, "_by_principal", "_by_user", "_token_holders", "_tokens_by_digest")
-
     def __init__(
         self,
         *,
@@ -109,6 +110,7 @@ class AuthState:
         self.acl = acl
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
+        self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)
         self._token_holders: set[tuple[str, int]] | None = None
         self._tokens_by_digest: dict[bytes, Token] | None = None
 
@@ -209,15 +211,22 @@ class AuthState:
             return (permissions or UNKNOWN).outdated(admin=permissions is None)
         return permissions
 
+    def token_permissions(self, principal: Principal) -> UserPermissions | None:
+        """Returns an ACL token's permissions without any needs, or None if it has been deleted."""
+        found = self._by_token.get(key := (principal.user, principal.at))
+        if found is None and (token := self.acl.get(key[0])) and token.created == principal.at:
+            rules = self.acl.rules_of(token)
+            known = token.alias != ANONYMOUS_ALIAS or rules.can_write
+            self._by_token.put(key, found := UserPermissions(authenticated=known, rules=rules))
+        return found
+
     def _acl_permissions(self, principal: Principal) -> UserPermissions | EtcdError:
-        token = self.acl.get(principal.user)
-        if token is None or token.created != principal.at:
+        if (token := self.token_permissions(principal)) is None or token.rules is None:
             return INVALID_AUTH_TOKEN
-        rules = self.acl.rules_of(token)
-        granted = principal.needs and all(rules.allows(*each) for each in principal.needs)
-        keys = KeyRanges(principal.scope if granted else ())
-        known = token.alias != ANONYMOUS_ALIAS or rules.can_write
-        return UserPermissions(keys, keys, authenticated=known, rules=rules)
+        if not (principal.needs and all(token.rules.allows(*each) for each in principal.needs)):
+            return token
+        keys = _key_ranges(principal.scope)
+        return UserPermissions(keys, keys, authenticated=token.authenticated, rules=token.rules)
 
     def _is_revoked(self, principal: Principal) -> bool:
         """Returns whether a principal's long-lived token no longer exists."""
