@@ -18,9 +18,11 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 from kvstore.base.metrics import Metrics
+from kvstore.errors import LEADER_CHANGED, EtcdError
 from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.errors import StopKind, StopReason
@@ -44,6 +46,11 @@ _WATCHDOG_S: Final = 0.02
 _WRITE_MESSAGES: Final = frozenset((Append, AppendReply))
 _STALL_LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log messages about loop stalls. Every stall is counted."""
+
+
+def _set_result(outcome: asyncio.Future[Any], result: object) -> None:
+    if not outcome.done():
+        outcome.set_result(result)
 
 
 class LoopDelegate(Protocol):
@@ -194,6 +201,19 @@ class MemberLoop:
             self._turn()
         else:
             self.wake()
+
+    async def linearize(self) -> None:
+        """Waits for `MemberCore.confirm`. Retries after leader changes, as `ElectionRetry` does."""
+        deadline = 0.0
+        while True:
+            outcome: asyncio.Future[EtcdError | None] = self._loop.create_future()
+            self.core.confirm(partial(_set_result, outcome))
+            self.wake()
+            if (error := await outcome) is None:
+                return
+            deadline = deadline or self._loop.time() + self.core.timing.request_s
+            if error != LEADER_CHANGED or self._loop.time() >= deadline:
+                raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
 
     def turn_now(self) -> None:
         """Runs a turn immediately, for callers that need its results."""

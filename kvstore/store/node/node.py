@@ -466,14 +466,10 @@ class Node:
 
     async def linearize(self) -> None:
         """Waits until the local state includes everything that was committed before this call."""
-        if (fenced_error := self.fenced_error) is not None:
+        runtime = self.runtime
+        if runtime.disk_monitor.fenced and (fenced_error := self.fenced_error) is not None:
             raise fenced_error
-
-        def confirm(done: Done[None]) -> None:
-            self.runtime.core.confirm(lambda error: done(None, error))
-            self.runtime.loop.wake()
-
-        await awaited(lambda done: ElectionRetry(confirm, done, self.request_timeout_s).start())
+        await runtime.loop.linearize()
 
     def over_quota(self, cost_bytes: int) -> bool:
         """Returns whether a write of this cost exceeds the quota, and if so raises the NOSPACE
