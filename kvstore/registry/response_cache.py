@@ -22,9 +22,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Hashable, Mapping, Sequence
 from sys import getsizeof
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from kvstore.registry.limits import (
     CACHE_BYTES_MAX,
@@ -50,6 +50,18 @@ def _size_of(key: object) -> int:
     if isinstance(key, (tuple, frozenset)):
         size += sum(map(_size_of, key))
     return size
+
+
+class _Started:
+    """The rest of a coroutine that has run until it first yielded a future or None."""
+
+    def __init__(self, steps: Generator[Any, Any, Any], yielded: Any) -> None:
+        self._steps, self._yielded = steps, yielded
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        if self._yielded is not None:
+            yield from asyncio.wait((self._yielded,)).__await__()
+        return (yield from self._steps)
 
 
 class _Entry:
@@ -212,7 +224,7 @@ class CacheSection(Generic[V]):
         """Returns the current value, calling `build` for the value and its size if there is none.
 
         Concurrent callers share one build. If a dependency changes during the build, they get its
-        result, but later callers do not.
+        result, but later callers do not. A build that waits continues in a new task.
         """
         value = self.get(key)
         if value is not None:
@@ -221,7 +233,13 @@ class CacheSection(Generic[V]):
         if entry is None or self._cache._is_stale(entry):
             self.misses += 1
             entry = _Entry(self, key, depends_on)
-            entry.task = asyncio.create_task(self._build(entry, build), name="cached response")
+            steps = build().__await__()
+            try:
+                rest = _Started(steps, next(steps))
+            except StopIteration as finished:  # most builds never wait, and need no task
+                self._store(entry, *finished.value)
+                return cast("V", finished.value[0])
+            entry.task = asyncio.create_task(self._build(entry, rest), name="cached response")
             self._cache._add(entry)
         else:
             self.hits += 1
@@ -240,9 +258,9 @@ class CacheSection(Generic[V]):
         entry.size += size
         self._cache._add(entry)
 
-    async def _build(self, pending: _Entry, build: Callable[[], Awaitable[tuple[V, int]]]) -> V:
+    async def _build(self, pending: _Entry, rest: Awaitable[tuple[V, int]]) -> V:
         try:
-            value, size = await build()
+            value, size = await rest
         finally:
             is_current = not self._cache._is_stale(pending)
             if is_current:
