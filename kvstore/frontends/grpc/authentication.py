@@ -192,6 +192,14 @@ class Authenticator:
             detach(error)
         raise LoginNotAppliedError  # an ACL token's secret can have any form
 
+    def can_expire(self, principal: Principal | None) -> bool:
+        """Returns whether a credential can become invalid although `auth` is not replaced."""
+        if self._node.is_learner or not self._node.joined:
+            return True
+        if principal is not None and principal.method is AuthMethod.ACL:
+            return (token := self.auth.acl.get(principal.user)) is None or token.expires_ms > 0
+        return principal is not None and principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
+
     def authenticate(self, source: CredentialSource) -> None:
         """Raises if authentication is required and the caller has no valid credentials."""
         if not self.auth.enabled:

@@ -46,7 +46,7 @@ class HttpApi(ABC):
         """
         auth = self.users.state if self.users and may_retry else None
         try:
-            if (exchange := exchange_of(request)) is not None and exchange.failure is not None:
+            if (exchange := exchange_of(request)) and exchange.failure is not None:
                 raise exchange.failure
             return await self._respond(request)
         except Exception as error:

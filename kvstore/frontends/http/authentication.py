@@ -12,7 +12,6 @@ import base64
 import binascii
 import secrets
 from collections.abc import Mapping
-from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -24,13 +23,46 @@ from kvstore.frontends.grpc.authentication import Authenticator, LoginNotApplied
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.fast_path import exchange_of
+from kvstore.frontends.http.messages import channel_of
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.security.settings import certificate_user
-from kvstore.store.node.users import AuthState, Principal, UserPermissions
+from kvstore.store.node.users import Principal, UserPermissions
 
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 """The errors after which a client needs a new token."""
+
+
+class _Verified:
+    """A credential that has just identified the principal of the current task."""
+
+    def __init__(
+        self,
+        authenticator: Authenticator,
+        caller: CallerInfo,
+        acl: bool,
+        permissions: UserPermissions | None,
+    ) -> None:
+        self._authenticator, self._caller, self._auth = authenticator, caller, authenticator.auth
+        self._acl, self.permissions = acl, permissions
+        self.principal: Principal | None = PRINCIPAL.get()
+        self._can_expire = self._auth.enabled and authenticator.can_expire(self.principal)
+
+    def is_valid(self) -> bool:
+        """Returns whether it still does, and no user, role or token has changed."""
+        if self._authenticator.auth is not self._auth:
+            return False
+        if not self._can_expire:
+            return True
+        find = self._authenticator.find_with_acl if self._acl else self._authenticator.find
+        try:
+            found = find(self._caller)
+        except EtcdError as error:
+            detach(error)
+            return False
+        except LoginNotAppliedError:
+            return False
+        return (found and found.packed) == (self.principal and self.principal.packed)
 
 
 class HttpAuthenticator:
@@ -40,6 +72,8 @@ class HttpAuthenticator:
         self._authenticator = authenticator
         self.local_token = authenticator.local_token
         self.subscribers = authenticator.subscribers
+        self._verified: BoundedCache[object, _Verified] = BoundedCache(_CACHE_SIZE)
+        self.subscribers.append(self._verified.clear)
 
     @property
     def enabled(self) -> bool:
@@ -64,42 +98,21 @@ class HttpAuthenticator:
         token, or UNAVAILABLE if this member cannot verify it. Call it again after a long wait,
         during which the token may have expired. With `acl`, ACL tokens are accepted too.
         """
-        transport = request.transport
-        user = None if transport is None else certificate_user(transport)
-        caller = CallerInfo({"authorization": token} if token else {}, "", None, user)
-        if (exchange := exchange_of(request)) is not None:
-            exchange.is_authorized = None
-        principal = None
-        if token or user is not None or self._authenticator.auth.enabled:
-            principal = await self._authenticator.wait(caller, acl=acl)
-        if (
-            principal is not PRINCIPAL.get()
-        ):  # a modified context costs about 500 bytes per waiting request
-            PRINCIPAL.set(principal)
-        permissions = self.permissions()
+        user = None if (channel := channel_of(request)) is None else channel.user
+        exchange, verified = exchange_of(request), self._verified.get(key := (token, user, acl))
+        if verified is None or not verified.is_valid():
+            if exchange is not None:
+                exchange.is_authorized = None
+            caller = CallerInfo({"authorization": token} if token else {}, "", None, user)
+            PRINCIPAL.set(await self._authenticator.wait(caller, acl=acl))
+            verified = _Verified(self._authenticator, caller, acl, self.permissions())
+            if verified.principal is not None or not token:
+                self._verified.put(key, verified)
+        elif verified.principal is not PRINCIPAL.get():  # a modified context takes 500 bytes
+            PRINCIPAL.set(verified.principal)
         if exchange is not None:
-            auth = self._authenticator.auth
-            exchange.is_authorized = partial(self._is_unchanged, caller, principal, auth, acl)
-        return permissions
-
-    def _is_unchanged(
-        self, caller: CallerInfo, principal: Principal | None, auth: AuthState, acl: bool
-    ) -> bool:
-        """Authenticates a caller again. Returns whether it is still the same principal, and no
-        user, role or token has changed."""
-        if self._authenticator.auth is not auth:
-            return False
-        if not auth.enabled:
-            return True
-        find = self._authenticator.find_with_acl if acl else self._authenticator.find
-        try:
-            found = find(caller)
-        except EtcdError as error:
-            detach(error)
-            return False
-        except LoginNotAppliedError:
-            return False
-        return (found and found.packed) == (principal and principal.packed)
+            exchange.is_authorized = verified.is_valid
+        return verified.permissions
 
     def require_user(self) -> None:
         """Raises if authentication is enabled and the client is not authenticated."""
@@ -113,12 +126,16 @@ class HttpAuthenticator:
         Permissions can change while a request waits, so call this just before building the
         response. Raises EtcdError if the credential is no longer valid.
         """
-        return self._authenticator.users.permissions(PRINCIPAL.get())
+        auth = self._authenticator.auth
+        permissions = auth.permissions(PRINCIPAL.get()) if auth.enabled else None
+        if permissions is not None and not permissions.valid:
+            raise permissions.error
+        return permissions
 
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 _CACHE_SIZE: Final = 10_000
-"""Capacity of the login cache."""
+"""Capacity of the caches of logins and of verified tokens."""
 
 
 class _CachedLogin:
@@ -178,9 +195,12 @@ class LoginCache:
         try:
             if not await self._try_token(request, login.token):
                 # Concurrent requests with the same credentials share one login.
-                async with login.lock:
+                await login.lock.acquire()
+                try:
                     if not await self._try_token(request, login.token):
                         login.token = await self._new_token(request, name, password)
+                finally:
+                    login.lock.release()
         finally:
             if not login.token:
                 self._cache.drop(key)

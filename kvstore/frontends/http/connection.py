@@ -34,7 +34,6 @@ from kvstore.frontends.http.messages import (
 )
 from kvstore.frontends.http.replays import Replay, ReplayKey
 from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
-from kvstore.security.settings import certificate_user
 
 _LOG = logging.getLogger(__name__)
 
@@ -58,6 +57,13 @@ class Site(NamedTuple):
     idle_s: float
     linger_s: float
     connections: set[HttpConnection]
+    unflushed: list[HttpConnection]
+
+
+def _flush_all(connections: list[HttpConnection]) -> None:
+    batch, connections[:] = list(connections), []
+    for each in batch:
+        each.flush()
 
 
 class HttpConnection(asyncio.Protocol):
@@ -66,6 +72,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, site: Site) -> None:
         self._site = site
         self._fast = site.fast
+        self._hooks = list(site.app.on_response_prepare)
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
         self._scanned = 0
@@ -77,13 +84,14 @@ class HttpConnection(asyncio.Protocol):
         self._half_closed: asyncio.Task[None] | None = None
         self._websocket: asyncio.Protocol | None = None
         self._closed = False
+        self._response: tuple[bytes, bytes | bytearray] | None = None
+        """Not sent yet. Handlers are faster if no system call comes between them."""
 
     # ---- events --------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("FlowControl", transport)
         self._channel = Channel(self._transport)
-        self._user = certificate_user(transport)
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
         self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
@@ -130,8 +138,15 @@ class HttpConnection(asyncio.Protocol):
         self._idle_since = self._loop.time()
         self._loop.call_soon(self._serve_input)
 
+    def flush(self) -> None:
+        """Sends the last handler's response."""
+        response, self._response = self._response, None
+        if response is not None:
+            send(self._transport, response[0], response[1])
+
     def close(self) -> None:
         """Closes the connection once the responses so far have been sent."""
+        self.flush()
         self._closed = True
         self._transport.close()
 
@@ -153,6 +168,8 @@ class HttpConnection(asyncio.Protocol):
     def _serve_input(self) -> None:
         """Serves the requests that have been received, until one has to wait."""
         channel = self._channel
+        if channel.input:
+            self.flush()
         for _ in range(PIPELINED_MAX):
             if self.task or self._parked or self._closed or channel.writable:
                 return
@@ -206,13 +223,15 @@ class HttpConnection(asyncio.Protocol):
         elif (group := fast.waits.groups.get(key)) is not None and group.admits():
             self._parked = ParkedQuery(self)
             group.park(self._parked)
+        elif fast.sample is None and b"index=" not in line and not fast.replays.admits(key):
+            self._start(None)
         else:
             self._start(exchange := Exchange(key))
             if group is None and self.task is not None and b"index=" in line:
                 exchange.group = fast.waits.open(key)
 
     def _key(self) -> ReplayKey:
-        return self._line + self._head.key, self._channel.secure, self._user
+        return self._line + self._head.key, self._channel.secure, self._channel.user
 
     def _replay(self, replay: Replay) -> None:
         if not self._transport.is_closing():
@@ -223,7 +242,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _start(self, exchange: Exchange | None) -> None:
         request = Request(self._site.app, self._channel, self._line, self._head)
-        if request.headers.get("Upgrade", "").lower() == "websocket":
+        if self._head.is_websocket:
             self._closed, self._websocket = True, self._site.websocket_protocol()
             self._timer.cancel()
             self._site.connections.discard(self)
@@ -240,7 +259,7 @@ class HttpConnection(asyncio.Protocol):
         is_reusable, public = False, cast("web.Request", request)
         try:
             try:
-                if request.headers.get("Expect") and request.version is HttpVersion11:
+                if self._head.expects and request.version is HttpVersion11:
                     self._continue(request)
                 response = await self._site.handler(public)
             except Exception as error:
@@ -248,7 +267,7 @@ class HttpConnection(asyncio.Protocol):
                 if request.is_responding:
                     return
             if not request.is_responding:
-                for hook in request.app.on_response_prepare:
+                for hook in self._hooks:
                     await hook(public, response)
             is_reusable = self._finish(request, response)
             if request.has_unread_body:
@@ -291,9 +310,12 @@ class HttpConnection(asyncio.Protocol):
         request.keep_alive &= not self._fast.closed
         body = getattr(response, "body", None) or b""
         head = request.encode_head(response, len(body))
-        send(self._transport, head, body if request.unsent else b"")
+        self._response = head, body if request.unsent else b""
+        if not self._site.unflushed:
+            self._loop.call_soon(_flush_all, self._site.unflushed)
+        self._site.unflushed.append(self)
         if request.exchange is not None:
-            is_plain = response.status == 200 and "Set-Cookie" not in response.headers
+            is_plain = response.status in (200, 404) and "Set-Cookie" not in response.headers
             self._fast.record(
                 request.exchange, head if is_plain else b"", body, len(self._head.raw)
             )

@@ -134,7 +134,7 @@ def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None =
     With a `barrier`, each request first waits for a call of it that starts after the request has
     arrived. That keeps a read linearizable.
 
-    The offer is ignored unless the request is an authenticated GET and the status is 200.
+    The offer is ignored unless the request is an authenticated GET and the status is 200 or 404.
     """
     if (exchange := exchange_of(request)) is not None:
         exchange.is_current, exchange.barrier = is_current, barrier

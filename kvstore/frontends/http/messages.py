@@ -26,6 +26,7 @@ from yarl import URL
 
 from kvstore.frontends.http.fast_path import Exchange
 from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
+from kvstore.security.settings import certificate_user
 
 LINE_BYTES_MAX: Final = 8 * 1024 + 64
 HEADERS_MAX: Final = 128
@@ -75,7 +76,7 @@ def parse_line(line: bytes) -> tuple[str, str, bool]:
 class RequestHead:
     """A request's headers. A connection reuses them while its client sends the same bytes."""
 
-    __slots__ = ("body_bytes", "connection", "headers", "key", "raw")
+    __slots__ = ("body_bytes", "connection", "expects", "headers", "is_websocket", "key", "raw")
 
     def __init__(self, raw: bytes) -> None:
         """`raw` extends from the end of the request line up to `HEAD_END`."""
@@ -103,6 +104,8 @@ class RequestHead:
         self.connection = (
             " ".join(headers.getall("Connection", ())).lower().replace(",", " ").split()
         )
+        self.expects = bool(headers.get("Expect"))
+        self.is_websocket = headers.get("Upgrade", "").lower() == "websocket"
         self.key = b""
         """Equal for equivalent headers, or empty if the response cannot be cached. It is a salted
         hash, because a header can contain a password."""
@@ -128,11 +131,10 @@ def new_application(middlewares: Sequence[Middleware] = ()) -> web.Application:
 class Channel:
     """A connection's unparsed input, and the state of its transport."""
 
-    __slots__ = ("_arrival", "_is_full", "ended", "input", "secure", "transport", "writable")
-
     def __init__(self, transport: FlowControl) -> None:
         self.transport = transport
         self.secure = transport.get_extra_info("sslcontext") is not None
+        self.user, self.peer = certificate_user(transport), transport.get_extra_info("peername")
         self.input = bytearray()
         self.ended = self._is_full = False
         self._arrival: asyncio.Future[None] | None = None
@@ -221,20 +223,23 @@ class Body:
 class Response:
     """The part of `aiohttp.web.Response` that most responses need."""
 
-    __slots__ = ("body", "headers", "status")
+    __slots__ = ("body", "fixed", "headers", "status")
 
-    def __init__(self, status: int, headers: dict[str, str], body: bytes) -> None:
+    def __init__(self, status: int, headers: dict[str, str], body: bytes, fixed: str) -> None:
         self.status = status
+        self.fixed = fixed
         self.headers = headers
         self.body = body
 
 
 def make_response(
-    request: object, status: int, headers: dict[str, str], body: bytes
+    request: object, status: int, headers: dict[str, str], body: bytes, fixed: str = ""
 ) -> web.Response:
-    """Returns a response in less time than aiohttp takes. Header names must be capitalized."""
+    """Returns a response in less time than aiohttp takes. Header names must be capitalized.
+    `fixed` has further header lines, each after a line break. They are not validated."""
     if isinstance(request, Request):
-        return cast("web.Response", Response(status, headers, body))
+        return cast("web.Response", Response(status, headers, body, fixed))
+    headers.update(each.partition(": ")[::2] for each in fixed.split("\r\n")[1:])
     return web.Response(status=status, headers=headers, body=body)
 
 
@@ -245,7 +250,7 @@ class Request:
         self, app: web.Application, channel: Channel, line: bytes, head: RequestHead
     ) -> None:
         self.app = app
-        self._channel = channel
+        self.channel = channel
         self.transport = channel.transport
         self.secure = channel.secure
         self.method, self.raw_path, is_old = parse_line(line)
@@ -300,6 +305,7 @@ class Request:
     def encode_head(self, response: Any, length: int | None) -> bytes:
         """Returns the status line and the headers, for `send`, and sets `unsent`."""
         headers, status, is_old = response.headers, int(response.status), self._is_old
+        parts = [_status_line(status, is_old)]
         if status in _WITHOUT_BODY:
             length = 0
         elif length is not None:
@@ -312,14 +318,17 @@ class Request:
             headers["Content-Type"] = "application/octet-stream"
         if self.keep_alive == is_old:
             headers["Connection"] = "keep-alive" if is_old else "close"
-        if not isinstance(response, Response):
+        if isinstance(response, Response):
+            parts.append(response.fixed)
+        else:
             for cookie in response.cookies.values():
                 headers.add("Set-Cookie", cookie.OutputString())
-        text = "\r\n".join([_status_line(status, is_old), *map(": ".join, headers.items())])
-        if not text.count("\n") == text.count("\r") == len(headers):
-            raise ValueError("a response header contains a line break")
+        for name, value in headers.items():
+            if "\n" in (line := f"{name}: {value}") or "\r" in line:
+                raise ValueError("a response header contains a line break")
+            parts += "\r\n", line
         self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
-        return text.encode("utf-8", "surrogateescape")
+        return "".join(parts).encode("utf-8", "surrogateescape")
 
     async def write_chunk(self, data: bytes | bytearray) -> None:
         """Writes part of a streamed response, and waits while the client is not reading."""
@@ -332,8 +341,15 @@ class Request:
             self.unsent -= len(data)
         if data:
             self.transport.write(data)
-        if self._channel.writable is not None:
-            await self._channel.writable.wait()
+        if self.channel.writable is not None:
+            await self.channel.writable.wait()
+
+
+def channel_of(request: Any) -> Channel | None:
+    """Returns what is known about a request's connection, or None if that has been lost."""
+    if isinstance(request, Request):
+        return request.channel
+    return None if request.transport is None else Channel(request.transport)
 
 
 def _parse_query(text: str) -> MultiDict[str]:

@@ -18,6 +18,8 @@ REPLAY_OVERHEAD_BYTES: Final = 2048
 """Approximate size of a recorded response's key and checks, without parts of the request."""
 PARSED_TARGET_FACTOR: Final = 40
 """Maximum memory per byte of a parsed request target. `?aa&ab&…` comes close to it."""
+ADMITTED_UNSEEN: Final = 256
+SEEN_MAX: Final = REPLAYS_BYTES_MAX // REPLAY_OVERHEAD_BYTES
 SWEEP_S: Final = 60.0
 """A recorded response is dropped if it is not used between two sweeps."""
 
@@ -50,6 +52,7 @@ class ReplayCache:
         self._replays: BoundedCache[ReplayKey, Replay] = BoundedCache(
             size_max=REPLAYS_BYTES_MAX, size_of=lambda replay: replay.size
         )
+        self._seen: set[int] = set()
         self._sweeper: asyncio.Handle | None = None
 
     @property
@@ -64,6 +67,16 @@ class ReplayCache:
             return replay
         self._replays.drop(key)
         return None
+
+    def admits(self, key: ReplayKey) -> bool:
+        """Returns whether to record a request's response. Unless the cache is nearly empty, the
+        request must have been seen before, so that unique ones cost nothing and evict nothing."""
+        if (mark := hash(key)) in self._seen or len(self._replays) < ADMITTED_UNSEEN:
+            return True
+        if len(self._seen) >= SEEN_MAX:
+            self._seen.clear()
+        self._seen.add(mark)
+        return False
 
     def put(self, key: ReplayKey, replay: Replay) -> None:
         """Stores a response, evicting the oldest ones if necessary."""

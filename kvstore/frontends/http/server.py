@@ -105,7 +105,7 @@ class HttpServer:
         )
         app = self._runner.app
         site = Site(
-            app, _handler_of(app), self.fast_path, full, IDLE_S, LINGER_S, self._connections
+            app, _handler_of(app), self.fast_path, full, IDLE_S, LINGER_S, self._connections, []
         )
         self._factory = lambda: FlowControl(HttpConnection(site) if DIRECT in app else full())
         return self._factory

@@ -23,7 +23,7 @@ from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import connection, server
 from kvstore.frontends.http.connection import PIPELINED_MAX
 from kvstore.frontends.http.messages import LINE_BYTES_MAX
-from kvstore.frontends.http.replays import ReplayCache
+from kvstore.frontends.http.replays import ADMITTED_UNSEEN, ReplayCache
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.node.users import MEMBER
@@ -195,6 +195,18 @@ async def test_a_client_that_does_not_read_gets_no_further_response() -> None:
 
 
 @on_loop
+async def test_unique_requests_do_not_fill_the_cache() -> None:
+    async with serving_site() as site:
+        await site.talk([get(f"/value?{n}") for n in range(ADMITTED_UNSEEN)])
+        size = site.fast.replays.size
+        await site.talk([get("/value?unique"), VALUE])
+        assert site.fast.replays.size == size
+        await site.talk([VALUE, VALUE])
+        assert site.fast.served == 1
+
+
+@pytest.mark.patches
+@on_loop
 async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.frontends.http.replays.REPLAYS_BYTES_MAX", 10_000)
     async with serving_site() as site:
@@ -206,6 +218,7 @@ async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
         await until(lambda: site.fast.replays.size == 0)
 
 
+@pytest.mark.patches
 @on_loop
 async def test_a_sweep_yields_to_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)

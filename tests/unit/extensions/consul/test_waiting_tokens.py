@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.consul.key_watches import KeyWatches
-from kvstore.frontends.http import authentication
+from kvstore.frontends.http import messages
 from kvstore.frontends.http.long_poll import Waiters
 from tests.support import token_kinds
 from tests.support.frontend_users import Users
@@ -157,6 +157,7 @@ async def test_shared_response_does_not_depend_on_the_user_who_started_it(
 
 
 @pytest.mark.patches
+@pytest.mark.patches
 @on_loop
 async def test_certificate_of_a_deleted_user_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -166,7 +167,8 @@ async def test_certificate_of_a_deleted_user_is_rejected(
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/")
         await users.enable()
-        monkeypatch.setattr(authentication, "certificate_user", lambda _: "al")
+        monkeypatch.setattr(messages, "certificate_user", lambda _: "al")
+        await api(Connection="close").get("status/leader")  # a connection keeps its certificate
         for _ in range(2):
             assert await api.get("health/service/web")
         await users("UserDelete", name="al")
