@@ -11,7 +11,6 @@ import json
 import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
@@ -141,7 +140,7 @@ class AgentWrites:
         _LOG.warning(
             "registered Consul service %s without a sidecar: %s", name, SIDECAR_UNSUPPORTED
         )
-        return replace(EMPTY, headers={"Warning": f'299 - "{SIDECAR_UNSUPPORTED}"'})
+        return EMPTY.with_headers({"Warning": f'299 - "{SIDECAR_UNSUPPORTED}"'})
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         if not await self._registrar.deregister(self._node(req), req.name):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final, Protocol
 from urllib.parse import unquote
@@ -25,10 +25,9 @@ from kvstore.extensions.consul.cluster import AutopilotEndpoints, ClusterEndpoin
 from kvstore.extensions.consul.events import EventEndpoints
 from kvstore.extensions.consul.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.health import HealthEndpoints
-from kvstore.extensions.consul.key_watches import KeyWatches
+from kvstore.extensions.consul.key_watches import KeyWatches, LockDelays
 from kvstore.extensions.consul.kv import KvEndpoints
 from kvstore.extensions.consul.kv_store import KeyStore
-from kvstore.extensions.consul.lock_delays import LockDelays
 from kvstore.extensions.consul.lookups import ServiceReader
 from kvstore.extensions.consul.prepared_queries import QueryEndpoints
 from kvstore.extensions.consul.registration import Registrar
@@ -48,12 +47,14 @@ from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.messages import new_application
 from kvstore.model.names import ValidationError
+from kvstore.registry.service import RegistryService
 
 Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 Routes = Mapping[tuple[str, str], Handler]
@@ -81,7 +82,9 @@ class Router(HttpApi):
     """Dispatches requests to handlers and builds the responses."""
 
     def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
-        self._context = context
+        self._authenticator: HttpAuthenticator = context.authenticator
+        self._require_user = context.authenticator.require_user
+        self._registry: RegistryService = context.registry
         self.users = context.node.users
         self._forwarder = DatacenterForwarder(context)
         self._cross_origin = OriginPolicy(context)
@@ -91,6 +94,10 @@ class Router(HttpApi):
             for (method, path), handler in group.routes.items():
                 table = self._prefixed if path.endswith("/") else self._exact
                 table.setdefault(path, {})[method] = handler
+        self._prefixes: dict[str, list[str]] = {}
+        """The keys of `_prefixed` by their first segment, the longest first."""
+        for path in sorted(self._prefixed, key=len, reverse=True):
+            self._prefixes.setdefault(path.partition("/")[0], []).append(path)
 
     def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
         match error:
@@ -108,10 +115,8 @@ class Router(HttpApi):
                 api_error = to_api_error(error)
             case _:
                 return None
-        return self._with_default_policy(error_response(api_error))
-
-    def _with_default_policy(self, response: web.Response) -> web.Response:
-        if self._context.authenticator.enabled:
+        response = error_response(api_error)
+        if self._authenticator.enabled:
             response.headers.update(DENY_BY_DEFAULT)
         return response
 
@@ -123,9 +128,10 @@ class Router(HttpApi):
             return web.Response(
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
-        self._cross_origin.check(request)
+        if (method := request.method) != "GET":
+            self._cross_origin.check(request)
         path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
-        remote = self._forwarder.target_of(request, path)
+        remote = self._forwarder.target_of(request, path) if "dc" in request.query else None
         if remote is not None:
             return await self._forwarder.forward(remote, ConsulRequest(request, ""))
         methods, name = self._find(path)
@@ -133,45 +139,46 @@ class Router(HttpApi):
             raise ApiError(
                 HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint"
             )
-        handler = methods.get(request.method)
+        handler = methods.get(method)
         if handler is None:
             allowed = {"Allow": ",".join(["OPTIONS", *methods])}
-            if request.method == "OPTIONS":
+            if method == "OPTIONS":
                 return web.Response(headers=allowed)
-            text = f"method {request.method} not allowed"
+            text = f"method {method} not allowed"
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
-        req = ConsulRequest(request, name, self._context.authenticator.require_user)
+        req = ConsulRequest(request, name, self._require_user)
         if query:
             self._check(req)
         # As in Consul, the status is public.
         if not path.startswith("status/"):
-            await req.authenticate(self._context.authenticator)
+            await req.authenticate(self._authenticator)
         elif (exchange := exchange_of(request)) is not None:
             exchange.is_authorized = lambda: True
-        was_open = not self._context.authenticator.enabled
+        was_open = not self._authenticator.enabled
+        result: ConsulResult | WrongDatacenterError
         try:
             result = await handler(req)
         except WrongDatacenterError as redirect:
-            return await self._forwarder.forward_to_named(redirect, req)
-        may_repeat = request.method == "GET" and not req.index
-        if was_open and may_repeat and self._context.authenticator.enabled:
+            result = redirect.with_traceback(None)
+        if not isinstance(result, ConsulResult):
+            return await self._forwarder.forward_to_named(result, req)
+        may_repeat = method == "GET" and not req.index
+        if was_open and may_repeat and self._authenticator.enabled:
             return await self._respond(request)  # its token was ignored, so lists would be empty
-        offer_result(req, result, self._context.registry)
-        response = await respond(req, result, has_leader=self._context.registry.has_leader)
-        return self._with_default_policy(response)
+        offer_result(req, result, self._registry)
+        has_leader, denies = self._registry.has_leader, self._authenticator.enabled
+        return await respond(req, result, has_leader=has_leader, denies=denies)
 
-    def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
+    def _find(self, path: str) -> tuple[dict[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""
         methods = self._exact.get(unquote(path) if "%" in path else path)
         if methods is not None:
             return methods, ""
-        start = path[: path.rfind("/") + 1]
-        while start:
-            methods = self._prefixed.get(start)
+        for start in self._prefixes.get(path.partition("/")[0], []):
+            methods = self._prefixed[start] if path.startswith(start) else None
             if methods is not None:
                 name = path[len(start) :]
                 return methods, unquote(name, errors="surrogateescape") if "%" in name else name
-            start = start[: start.rstrip("/").rfind("/") + 1]
         return {}, ""
 
     def _check(self, req: ConsulRequest) -> None:
@@ -190,7 +197,7 @@ class Router(HttpApi):
         stale = req.text("max_stale")
         if stale and not _is_duration(stale):
             raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"')
-        if not self._forwarder.knows(req.text("dc") or self._context.datacenter):
+        if req.text("dc") and not self._forwarder.knows(req.text("dc")):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
 
 
@@ -213,6 +220,12 @@ class RouteGroup(Protocol):
         """Handlers by method and path."""
 
 
+async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 def service_groups(
     context: ServerContext, app: web.Application, view: ConsulView
 ) -> Sequence[RouteGroup]:
@@ -222,23 +235,23 @@ def service_groups(
     reader = ServiceReader(context, view)
     snapshots = SnapshotEndpoints(context, view.keys)
 
-    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
+    tasks: list[asyncio.Task[None]] = []
+
+    async def start(_app: web.Application) -> None:
         view.start()
-        tasks = (
-            asyncio.create_task(view.keys.run(), name="consul nodes"),
-            asyncio.create_task(reaper.run(), name="consul checks"),
-        )
-        yield
+        tasks.append(asyncio.create_task(view.keys.run(), name="consul nodes"))
+        tasks.append(asyncio.create_task(reaper.run(), name="consul checks"))
+
+    async def stop(_app: web.Application) -> None:
         await snapshots.stop()
         view.stop()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await _cancel(tasks)
 
     async def release_blocked_queries(_app: web.Application) -> None:
         view.change_index.close()
 
-    app.cleanup_ctx.append(lifespan)
+    app.on_startup.append(start)
+    app.on_cleanup.append(stop)
     app.on_shutdown.append(release_blocked_queries)
     return (
         AgentWrites(context, registrar),
@@ -266,23 +279,27 @@ def key_groups(
     session_checks = SessionChecks(context, view, leases)
     acls = AclEndpoints(context)
 
-    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
+    tasks: list[asyncio.Task[None]] = []
+
+    async def start(_app: web.Application) -> None:
         delays.start()
-        task = asyncio.create_task(session_checks.run(), name="consul sessions")
-        yield
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        tasks.append(asyncio.create_task(session_checks.run(), name="consul sessions"))
+        tasks.append(asyncio.create_task(store.index.run(), name="consul keys"))
+
+    async def stop(_app: web.Application) -> None:
+        await _cancel(tasks)
         delays.stop()
 
     async def release_blocked_queries(_app: web.Application) -> None:
         watches.stop()
         acls.change_index.close()
 
-    app.cleanup_ctx.append(lifespan)
+    app.on_startup.append(start)
+    app.on_cleanup.append(stop)
     app.on_shutdown.append(release_blocked_queries)
     return (
         KvEndpoints(store, watches),
-        SessionEndpoints(context, watches, leases, session_checks),
+        SessionEndpoints(context, watches, leases, session_checks, store.index),
         TxnEndpoint(context, store, view),
         EventEndpoints(context, watches, leases),
         acls,

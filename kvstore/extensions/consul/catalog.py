@@ -36,9 +36,9 @@ from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_row, node_service, service_row
 from kvstore.extensions.consul.service_rows import json_item
-from kvstore.extensions.consul.view import NODES, SERVICES, node_dependency, topic_of
+from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.instances import Instance, is_agent_managed
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
@@ -128,17 +128,18 @@ class CatalogEndpoints:
         predicate = read_filter(req.text("filter"), NODE_FIELDS)
 
         async def build() -> SharedBody:
-            cache, pretty, parts = self._reader.by_node, req.has("pretty"), []
-            async for name in time_sliced(await self._reader.node_names(req)):
-                part = cache.get(key := (name, pretty))
-                if part is None or predicate is not None:
-                    node = self._view.node(name)
-                    row = node and node_row(node, self._datacenter)
-                    if not row or (predicate is not None and not predicate(row)):
+            pretty, parts, time_slice = req.has("pretty"), [], TimeSlice()
+            cached = {} if pretty else self._view.node_rows
+            for name in await self._reader.node_names(req):
+                if (part := cached.get(name)) is None or predicate is not None:
+                    if time_slice.expired:
+                        await time_slice.yield_to_loop()
+                    if (node := self._view.node(name)) is None:
                         continue
-                    if part is None:
-                        part = json_item(row, pretty=pretty)
-                        cache.put(key, part, len(part), (node_dependency(name),))
+                    row = node_row(node, self._datacenter)
+                    if predicate is not None and not predicate(row):
+                        continue
+                    part = cached[name] = json_item(row, pretty=pretty)
                 parts.append(part)
             return await joined(parts, pretty=pretty)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -10,9 +10,9 @@ from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.kv_operations import DeniedError, InvalidOperationError, KvOperation
-from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul.kv_store import MISSING, KeyStore
 from kvstore.extensions.consul.lookups import serialize
-from kvstore.extensions.consul.model.keys import ConsulEntry, key_text
+from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, json_body
 from kvstore.frontends.http.api_base import ApiError
@@ -20,7 +20,6 @@ from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _NUMBER_MAX: Final = (1 << 64) - 1
-_MISSING: Final = ConsulResult(status=HTTPStatus.NOT_FOUND, body=b"", content_type="")
 _SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
 
 
@@ -48,37 +47,47 @@ class KvEndpoints:
 
     async def get(self, req: ConsulRequest) -> ConsulResult:
         """Returns one key, or all keys with a prefix."""
-        key = _key(req)
-        if req.has("keys") or req.has("recurse"):
-            build = self._names if req.has("keys") else self._tree
-            scope = self._store.scope(key, tree=True)
-            return await self._watches.blocking_query(
-                req, scope, lambda: build(req, key), stale=req.has("stale")
-            )
-        req.require_name("key name")
-        self._store.permit(key)
-        scope = self._store.scope(key, tree=False) if req.index else ()
-        return await self._watches.blocking_query(
-            req, scope, lambda: self._one(req, key), stale=req.has("stale")
-        )
+        key, tree = _key(req), req.has("keys") or req.has("recurse")
+        if not tree:
+            req.require_name("key name")
+        if not req.index:
+            revision, result = await self._read(req, key)
+            return self._watches.repeatable(revision, result, stale=req.has("stale"))
+        if not tree:
+            self._store.permit(key)
+        scope = self._store.scope(key, tree=tree)
+        return await self._watches.blocking_query(req, scope, partial(self._read, req, key))
+
+    async def _read(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
+        store = self._store
+        if not req.has("stale"):
+            await store.linearize()
+        if req.has("keys"):
+            return await self._names(req, key)
+        if req.has("recurse"):
+            found = None if req.has("pretty") else await store.indexed_tree(key)
+            return await self._tree(req, key) if found is None else found
+        store.permit(key)
+        found = None if req.has("pretty") or req.has("raw") else store.indexed_key(key)
+        return await self._one(req, key) if found is None else found
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        revision, entries, is_current = await self._store.key(key, stale=req.has("stale"))
+        revision, entries, is_current = await self._store.key(key, stale=True)
         if not entries:
-            return revision, _MISSING
+            return revision, MISSING
         (entry,) = entries
         if req.has("raw"):
             result = ConsulResult(body=entry.value, content_type="text/plain", headers=_SANDBOX)
         else:
             result = ConsulResult([entry.to_json()])
-        result.index, result.is_current = entry.modified, None if req.index else is_current
+        result.index, result.is_current = entry.modified, is_current
         return revision, result
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.tree(prefix, take, stale=req.has("stale"))
+            revision, entries, _ = await self._store.tree(prefix, take, stale=True)
             if not entries:
-                return revision, _MISSING
+                return revision, MISSING
             if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:
                 body = json_body([each.to_json() for each in entries], pretty=req.has("pretty"))
                 return revision, ConsulResult(body=SharedBody(body))
@@ -87,16 +96,14 @@ class KvEndpoints:
 
     async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         separator = bytes_of(req.text("separator") or req.text("seperator"))
-        with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.names(
-                prefix, take, stale=req.has("stale"), separator=separator
-            )
-            if not entries and prefix:
-                return revision, _MISSING
-            names = _common_prefixes(entries, prefix, separator)
-            return revision, ConsulResult(
-                body=await serialize(list(names), pretty=req.has("pretty"))
-            )
+        revision, keys = await self._store.names(prefix, separator)
+        if not keys and prefix:
+            return revision, MISSING
+        if len(keys) <= limits.INDEX_LISTED_KEYS_MAX and not req.has("pretty"):
+            body = json_body([key_text(each) for each in keys if each], pretty=False)
+            return revision, ConsulResult(body=SharedBody(body))
+        names = [key_text(each) async for each in time_sliced(keys) if each]
+        return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
 
     # ---- writing -------------------------------------------------------------------------
 
@@ -141,7 +148,7 @@ class KvEndpoints:
             if isinstance(error, InvalidOperationError):
                 raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {error}")
         note(succeeded=not outcome.errors)
-        return ConsulResult(not outcome.errors)
+        return ConsulResult(body=b"false" if outcome.errors else b"true")
 
 
 def _key(req: ConsulRequest) -> bytes:
@@ -169,19 +176,3 @@ def _number(req: ConsulRequest, name: str) -> int:
     raise ApiError(
         HTTPStatus.INTERNAL_SERVER_ERROR, f'strconv.ParseUint: parsing "{text:.100}": {reason}'
     )
-
-
-def _common_prefixes(
-    entries: Iterable[ConsulEntry], prefix: bytes, separator: bytes
-) -> Iterator[str]:
-    """Yields the distinct keys, each truncated after the first separator that follows the
-    prefix."""
-    last = b""
-    for entry in entries:
-        name = entry.key
-        end = name.find(separator, len(prefix)) if separator else -1
-        if end >= 0:
-            name = name[: end + len(separator)]
-        if name != last:
-            yield key_text(name)
-        last = name

@@ -88,8 +88,8 @@ class PendingKeys:
         results: list[tuple[int, ConsulEntry, bool]] = []
         errors = [
             (position, rejection)
-            for position, rejection in enumerate(map(self._rejection, operations))
-            if rejection is not None
+            for position, each in enumerate(operations)
+            if (rejection := self._rejection(each)) is not None
         ]
         if errors:
             return KvOutcome(results, errors)
@@ -97,7 +97,7 @@ class PendingKeys:
             try:
                 verb = VERBS[operation.verb]
                 with_value = operation.verb in _RETURNS_VALUE
-                results.extend((position, each, with_value) for each in verb(self, operation))
+                results += [(position, entry, with_value) for entry in verb(self, operation)]
             except PreconditionError as error:
                 errors.append((position, error))
         return KvOutcome(results, errors)
@@ -119,19 +119,21 @@ class PendingKeys:
             if entry != self.found[key].entry
         ]
 
-    def write(self, entry: ConsulEntry) -> ConsulEntry:
-        """Stages a write. Writing an identical entry is a no-op."""
-        before = self.entries[entry.key]
-        created = PENDING
-        if before is not None:
-            created = before.created
-            if entry._replace(created=created, modified=before.modified) == before:
-                self.add_to_read_set(entry.key)
-                return before
-        if entry.session and self.found[entry.key].lock:
-            self.relies_on_locks.add(entry.key)
-        entry = entry._replace(created=created, modified=PENDING)
-        self.entries[entry.key] = entry
+    def write(
+        self, op: KvOperation, lock_index: int, session: str = "", ends_with_session: bool = False
+    ) -> ConsulEntry:
+        """Stages a write of an operation's value and flags. An identical entry is a no-op."""
+        before = self.entries[op.key]
+        created = PENDING if before is None else before.created
+        entry = ConsulEntry(
+            op.key, op.value, op.flags, lock_index, session, ends_with_session, created, PENDING
+        )
+        if before is not None and entry[:-1] == before[:-1]:
+            self.add_to_read_set(op.key)
+            return before
+        if session and self.found[op.key].lock:
+            self.relies_on_locks.add(op.key)
+        self.entries[op.key] = entry
         return entry
 
     def add_to_read_set(self, key: bytes) -> None:
@@ -161,19 +163,19 @@ class PendingKeys:
         ]
 
 
+_ABSENT: Final = ConsulEntry(b"")
 Verb: TypeAlias = Callable[[PendingKeys, KvOperation], Sequence[ConsulEntry]]
 
 
 def _set(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     """Writes a key without changing its lock holder."""
-    before = pending.entries[op.key] or ConsulEntry(op.key)
-    held = (before.session, before.ends_with_session)
-    return (pending.write(ConsulEntry(op.key, op.value, op.flags, 0, *held)),)
+    before = pending.entries[op.key] or _ABSENT
+    return (pending.write(op, 0, before.session, before.ends_with_session),)
 
 
 def _cas(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.add_to_read_set(op.key)
-    if (pending.entries[op.key] or ConsulEntry(op.key)).modified != op.expected_index:
+    if (pending.entries[op.key] or _ABSENT).modified != op.expected_index:
         raise PreconditionError(f"failed to set key {_quoted(op.key)}, index is stale")
     return _set(pending, op)
 
@@ -185,15 +187,14 @@ def _lock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     session = pending.sessions.get(op.session)
     if session is None:
         raise InvalidOperationError(f"invalid session {json.dumps(op.session)}")
-    before = pending.entries[op.key] or ConsulEntry(op.key)
+    before = pending.entries[op.key] or _ABSENT
     lock_index = before.lock_index
     if before.session != op.session:
         if before.session:
             raise PreconditionError(f"failed to lock key {_quoted(op.key)}, lock is already held")
         pending.rely_on_lock_index(op.key, acquiring=True)
         lock_index += 1
-    held = (op.session, session.behavior == DELETE)
-    return (pending.write(ConsulEntry(op.key, op.value, op.flags, lock_index, *held)),)
+    return (pending.write(op, lock_index, op.session, session.behavior == DELETE),)
 
 
 def _unlock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
@@ -207,7 +208,7 @@ def _unlock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
             "session"
         )
     pending.rely_on_lock_index(op.key, acquiring=False)
-    return (pending.write(ConsulEntry(op.key, op.value, op.flags, before.lock_index)),)
+    return (pending.write(op, before.lock_index),)
 
 
 def _existing(

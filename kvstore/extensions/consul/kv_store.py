@@ -14,18 +14,21 @@ omit keys that the client may not read.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
+from kvstore.base.protobuf_wire import bytes_field, int_field, varint
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )
+from kvstore.extensions.consul.key_index import KeyIndex
+from kvstore.extensions.consul.key_watches import LockDelays, RevisionedResult
 from kvstore.extensions.consul.kv_operations import (
     READING,
     TREES,
@@ -35,7 +38,7 @@ from kvstore.extensions.consul.kv_operations import (
     PendingKeys,
     PreconditionError,
 )
-from kvstore.extensions.consul.lock_delays import LockDelays
+from kvstore.extensions.consul.lookups import joined
 from kvstore.extensions.consul.model.keys import (
     LOCKS,
     NOTES,
@@ -49,26 +52,27 @@ from kvstore.extensions.consul.model.keys import (
     lease_of,
     note_of,
     prefix_end,
+    stored_session,
+    stored_value,
 )
-from kvstore.extensions.consul.response import bytes_of, to_api_error
+from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, to_api_error
+from kvstore.extensions.consul.service_rows import json_list
 from kvstore.extensions.consul.storage import (
     Ranges,
     kv_prefix,
     peek_values,
+    read_pages,
     read_ranges,
-    read_values,
-    stored_value,
     unchanged_since,
     write,
 )
-from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
+from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
-    DeleteRangeRequest,
     RangeRequest,
     RangeResponse,
-    RequestOp,
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
@@ -78,6 +82,8 @@ from kvstore.store.statemachine.auth.acl import Access
 
 ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""
+MISSING: Final = ConsulResult(status=404, body=b"", content_type="")
+_ANY_KEY: Final[Callable[[bytes], bool]] = bool  # no key is empty
 _READ_BUDGET_EXCEEDED: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
     "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
@@ -120,10 +126,12 @@ class KeyStore:
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
         self._writes = context.registry.writes
-        self._authenticator = context.authenticator
+        self._authenticator: HttpAuthenticator = context.authenticator
         self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
         self._delays = delays
+        self.index = KeyIndex(context.node, self._prefix)
+        self.linearize = context.node.linearize
         self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""
 
@@ -138,24 +146,28 @@ class KeyStore:
 
     def permit(self, key: bytes, *, tree: bool = False, writing: bool = False) -> None:
         """Raises unless the client may read the key or prefix and, with `writing`, write it."""
+        if not self._authenticator.enabled:
+            return
         users = self._node.users
         if self._authorizer.rules is not None:
             if writing:
                 self._authorizer.require("key", key, Access.WRITE_PREFIX if tree else Access.WRITE)
             else:
                 self._authorizer.check("key", key)
-        elif users.state.enabled:
+        else:
             start = self._prefix + key
             end = prefix_end(start) if tree else b""
             users.permit_range(PRINCIPAL.get(), start, end)
             if writing:
                 users.permit_writing(PRINCIPAL.get(), start, end)
 
-    def _may_read(self) -> Callable[[bytes], bool]:
-        """Returns a test of the client's current permission to read a store key."""
+    def _may_read(self, prefix: bytes = b"") -> Callable[[bytes], bool]:
+        """Returns a test of whether the client may now read a store key under a Consul prefix."""
         permissions, cut = self._authenticator.permissions(), len(self._prefix)
-        if permissions is None or (permissions.rules and permissions.rules.reads_all("key")):
-            return bool  # no key is empty
+        if permissions is None or (
+            permissions.rules and permissions.rules.reads_all("key", prefix)
+        ):
+            return _ANY_KEY
         return lambda key: is_record_visible(permissions, "key", key[cut:], key)
 
     def _readable(self, kvs: Sequence[Any]) -> Sequence[Any]:
@@ -179,10 +191,56 @@ class KeyStore:
         finally:
             self._bytes_in_use -= charged
 
+    def indexed_key(self, key: bytes) -> RevisionedResult | None:
+        """Returns the JSON of one key from the index, or None if the index does not have it."""
+        index, stored_key = self.index, self._prefix + key
+        if (row := index.row(stored_key)) is None:
+            return None
+        if not row.index:
+            return self._node.revision, MISSING
+        result = ConsulResult(body=b"".join([b"[", row.text, b"]"]), index=row.index)
+        result.is_current = lambda: index.row(stored_key) is row
+        return self._node.revision, result
+
+    async def indexed_tree(self, prefix: bytes) -> RevisionedResult | None:
+        """Like `indexed_key`, for the readable keys with a prefix."""
+        index = self.index
+        keys = index.under(self._prefix + prefix)
+        if keys is not None and len(keys) > limits.INLINE_READ_KEYS_MAX:
+            # Render the rows in time slices, and then take all of them at one revision.
+            time_slice, revision = TimeSlice(), self._node.revision
+            for key in keys:
+                if index.row(key) is None:
+                    return None
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
+            if self._node.revision != revision:
+                keys = index.under(self._prefix + prefix)
+        if keys is None:
+            return None
+        revision, texts, size = self._node.revision, [], 0
+        for key in keys:
+            if (row := index.row(key)) is None:
+                return None
+            texts.append(row.text)
+            size += len(row.text)
+        if (may_read := self._may_read(prefix)) is not _ANY_KEY:
+            pairs = time_sliced(zip(keys, texts, strict=True))
+            texts = [text async for each, text in pairs if may_read(each)]
+        if not texts:
+            return revision, MISSING
+        if size <= limits.PAGE_BYTES:
+            return revision, ConsulResult(body=SharedBody(json_list(texts, pretty=False)))
+        with self.read_budget() as charge:
+            charge(sum(map(len, texts)))
+            return revision, ConsulResult(body=await joined(texts, pretty=False))
+
     async def key(self, key: bytes, *, stale: bool = False) -> ReadResult:
         """Reads one key. The result is empty if it does not exist."""
+        if not stale:
+            await self.linearize()
         parts, node = _parts(self._prefix, key), self._node
-        revision, values = await read_values(node, parts, stale=stale)
+        revision, values = await self.index.read(parts)
         self.permit(key)  # the read may have caught up with a change to users
         entry, versions = assemble_entry(key, *values).entry, _versions(values)
 
@@ -212,29 +270,35 @@ class KeyStore:
             revision, [each.entry for each in found.values() if each.entry is not None]
         )
 
-    async def names(
-        self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False, separator: bytes = b""
-    ) -> ReadResult:
-        """Returns the same keys as `tree`, without values, flags or locks. Of those that are equal
-        up to a `separator`, it may return only the first."""
-        revision = 0
-        entries: list[ConsulEntry] = []
-        cut = len(self._prefix)
-        start = self._prefix + prefix
-        if not stale:
-            await self._node.linearize()
-        if separator:
-            job = partial(_first_keys, start, separator, self._may_read())
+    async def names(self, prefix: bytes, separator: bytes) -> tuple[int, list[bytes]]:
+        """Returns the local revision and the readable keys with a prefix. With a `separator`, they
+        end after its first occurrence behind the prefix, and are distinct."""
+        start, cut, may_read = self._prefix + prefix, len(self._prefix), self._may_read(prefix)
+        if may_read is _ANY_KEY and (keys := self.index.under(start, separator)) is not None:
+            return self._node.revision, [each[cut:] for each in keys]
+        revision, keys = self._node.revision, self.index.under(start)
+        if keys is None and separator:
+            job = partial(_first_keys, start, separator, may_read)
             revision, keys = await self._node.read_async(job, linearizable=False)
-            if keys is not None:
-                return ReadResult(revision, [ConsulEntry(each[cut:]) for each in keys])
-        async for at, kvs in self._pages(start, charge, stale=True, keys_only=True):
-            revision = at
-            entries += [ConsulEntry(kv.key[cut:]) for kv in self._readable(kvs)]
-        return ReadResult(revision, entries)
+        if keys is None:
+            keys = []
+            with self.read_budget() as charge:
+                async for at, kvs in read_pages(self._node, start, charge, keys_only=True):
+                    revision = at
+                    keys += [kv.key for kv in kvs]
+        names: list[bytes] = []
+        may_read, time_slice = self._may_read(), TimeSlice()
+        for key in keys:
+            end = key.find(separator, len(start)) if separator else -1
+            name = key[cut:] if end < 0 else key[cut : end + len(separator)]
+            if not (names and names[-1] == name) and may_read(key):
+                names.append(name)
+            if time_slice.expired:
+                await time_slice.yield_to_loop()
+        return revision, names
 
     async def _tree(
-        self, prefix: bytes, charge: ChargeBytes, *, revision: int = 0, stale: bool = False
+        self, prefix: bytes, charge: ChargeBytes, *, revision: int = 0
     ) -> tuple[int, dict[bytes, StoredEntry]]:
         """Reads all keys with a prefix at a single revision."""
         found: dict[bytes, StoredEntry] = {}
@@ -243,7 +307,7 @@ class KeyStore:
         at = revision
         cut = len(self._prefix)
         start = self._prefix + prefix
-        async for newest, kvs in self._pages(start, charge, revision=revision, stale=stale):
+        async for newest, kvs in read_pages(self._node, start, charge, revision=revision):
             at = revision or newest
             if notes is None:
                 notes = await self._read_auxiliary(NOTES, prefix, charge, at)
@@ -257,30 +321,9 @@ class KeyStore:
         self, start: bytes, prefix: bytes, charge: ChargeBytes, revision: int
     ) -> dict[bytes, StoredValue]:
         pairs: dict[bytes, StoredValue] = {}
-        async for _, kvs in self._pages(start + prefix, charge, revision=revision):
+        async for _, kvs in read_pages(self._node, start + prefix, charge, revision=revision):
             pairs.update((kv.key[len(start) :], stored_value(kv)) for kv in kvs)
         return pairs
-
-    async def _pages(
-        self,
-        start: bytes,
-        charge: ChargeBytes,
-        *,
-        revision: int = 0,
-        stale: bool = False,
-        keys_only: bool = False,
-    ) -> AsyncIterator[tuple[int, Any]]:
-        """Yields the key-value pairs with prefix `start` in pages, all at the same revision."""
-        request = RangeRequest(
-            key=start,
-            range_end=prefix_end(start),
-            revision=revision,
-            serializable=stale or revision > 0,
-            keys_only=keys_only,
-        )
-        async for at, body, _ in self._node.range_chunks(request, limits.PAGE_BYTES):
-            charge(len(body))
-            yield at, RangeResponse.FromString(body).kvs
 
     # ---- writing -------------------------------------------------------------------------
 
@@ -289,7 +332,8 @@ class KeyStore:
     ) -> tuple[int, KvOutcome]:
         """Runs the operations atomically and returns the revision and the outcome.
 
-        `extra` holds further operations to commit in the same transaction.
+        `extra` holds further operations to commit in the same transaction. In the results, the
+        revision is still `PENDING`.
         """
         auth = self._node.users.state
         denied = self._denied(operations)
@@ -306,13 +350,14 @@ class KeyStore:
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
             outcome = pending.run(operations)
-            if (rules := self._authorizer.rules) is not None:
+            # Other operations have required a permission that includes reading.
+            if not verbs.isdisjoint(READING) and (rules := self._authorizer.rules) is not None:
                 visible = [
                     each
                     for each in outcome.results
                     if rules.allows("key", each[1].key, Access.READ)
                 ]
-                outcome = outcome._replace(results=visible)
+                outcome = KvOutcome(visible, outcome.errors)
             if denied:
                 outcome = KvOutcome([], denied)
             extra_request = (
@@ -327,9 +372,9 @@ class KeyStore:
             if request is not None:
                 commit_revision = await write(self._node, request)
                 if commit_revision:
-                    return commit_revision, _as_of(commit_revision, outcome)
+                    return commit_revision, outcome
             elif linearizable:
-                return revision, _as_of(revision, outcome)
+                return revision, outcome
             linearizable = True
             raise ConflictError
 
@@ -357,7 +402,7 @@ class KeyStore:
 
     def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
         denied: list[tuple[int, PreconditionError]] = []
-        if not self._node.users.state.enabled:
+        if not self._authenticator.enabled:
             return denied
         has_rules = self._authorizer.rules is not None
         for position, each in enumerate(operations):
@@ -374,9 +419,11 @@ class KeyStore:
         self, operations: Sequence[KvOperation], *, stale: bool
     ) -> tuple[int, PendingKeys]:
         """Reads all the state that the operations refer to."""
-        keys = list({each.key: None for each in operations if each.verb not in TREES})
-        sessions = list({each.session: None for each in operations if each.verb == "lock"})
-        cleared = list({each.key: None for each in operations if each.verb == "delete-tree"})
+        if not stale:
+            await self.linearize()
+        keys = {each.key: None for each in operations if each.verb not in TREES}
+        sessions = {each.session: None for each in operations if each.verb == "lock"}
+        cleared = {each.key: None for each in operations if each.verb == "delete-tree"}
         prefixes = [start + key for key in cleared for start in (NOTES, LOCKS)]
         prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
         parts = [part for key in keys for part in _parts(self._prefix, key)]
@@ -387,10 +434,10 @@ class KeyStore:
                 RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
                 for each in prefixes
             ]
-            revision, responses = await read_ranges(self._node, requests, stale=stale)
+            revision, responses = await read_ranges(self._node, requests, stale=True)
             values = [stored_value(each.kvs[0]) if each.kvs else None for each in responses]
         else:
-            revision, values = await read_values(self._node, parts, stale=stale)
+            revision, values = await self.index.read(parts)
         rest = iter(values)
         found = {key: assemble_entry(key, next(rest), next(rest), next(rest)) for key in keys}
         parsed_sessions = {each: _session(next(rest)) for each in sessions}
@@ -468,24 +515,7 @@ def _versions(values: Sequence[StoredValue | None]) -> list[int]:
 
 
 def _session(stored: StoredValue | None) -> Session | None:
-    return None if stored is None else Session.read(stored.value)
-
-
-def _as_of(revision: int, outcome: KvOutcome) -> KvOutcome:
-    """Fills the commit revision into the results."""
-
-    def with_revision(entry: ConsulEntry) -> ConsulEntry:
-        if entry.modified != PENDING:
-            return entry
-        created = revision if entry.created == PENDING else entry.created
-        return entry._replace(created=created, modified=revision)
-
-    return outcome._replace(
-        results=[
-            (position, with_revision(entry), with_value)
-            for position, entry, with_value in outcome.results
-        ]
-    )
+    return None if stored is None else stored_session(stored.value)
 
 
 # ---- building the store transaction --------------------------------------------------------------
@@ -502,69 +532,77 @@ def transaction(
     changed = pending.changed()
     if not (changed or pending.cleared or always):
         return None
-    request = TxnRequest(compare=_conditions(pending, prefix, revision))
-    for tree_prefix in pending.cleared:
-        starts = (
-            prefix,
-            *(
-                start
-                for start in (NOTES, LOCKS)
-                if start + tree_prefix in pending.auxiliary_prefixes
-            ),
-        )
-        for key in (start + tree_prefix for start in starts):
-            tree = DeleteRangeRequest(key=key, range_end=prefix_end(key))
-            request.success.append(RequestOp(request_delete_range=tree))
+    fields = _conditions(pending, prefix, revision)
+    for tree in pending.cleared:
+        for key in _parts(prefix, tree):
+            if key == prefix + tree or key in pending.auxiliary_prefixes:
+                fields.append(_delete(key, prefix_end(key)))
     for found, entry, key in changed:
-        request.success.extend(_delete_ops(found, key, prefix) if entry is None else ())
-        request.success.extend(_put_ops(found, entry, prefix) if entry is not None else ())
-    return request
-
-
-def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> Iterator[Compare]:
-    for tree_prefix in pending.relies_on_trees:
-        yield unchanged_since(revision, prefix + tree_prefix, prefix_end(prefix + tree_prefix))
-    for key in pending.relies_on_values:
-        yield unchanged(prefix + key, pending.found[key].revision)
-    for key in pending.relies_on_locks:
-        yield unchanged(LOCKS + key, pending.found[key].lock)
-    for key in pending.relies_on_notes:
-        yield unchanged(NOTES + key, pending.found[key].note)
-    for key, created in pending.relies_on_creation.items():
-        yield Compare(key=prefix + key, target=Compare.CREATE, create_revision=created)
-    for found, entry, key in pending.changed():
         # Do not accidentally detach a value from the lease of the session that will delete it.
         if entry is not None and key not in pending.relies_on_values:
-            yield Compare(key=prefix + key, target=Compare.LEASE, lease=found.lease)
+            fields.append(_equals(prefix + key, _LEASE, found.lease))
+        fields += _deletes(found, key, prefix) if entry is None else _puts(found, entry, prefix)
+    return TxnRequest.FromString(b"".join(fields))
 
 
-def _put_ops(found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> Iterator[RequestOp]:
-    key = entry.key
-    before = found.entry
+def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> list[bytes]:
+    fields, found = [], pending.found
+    for tree in pending.relies_on_trees:
+        compare = unchanged_since(revision, prefix + tree, prefix_end(prefix + tree))
+        fields.append(TxnRequest(compare=[compare]).SerializeToString())
+    fields += [_equals(prefix + key, _MOD, found[key].revision) for key in pending.relies_on_values]
+    fields += [_equals(LOCKS + key, _MOD, found[key].lock) for key in pending.relies_on_locks]
+    fields += [_equals(NOTES + key, _MOD, found[key].note) for key in pending.relies_on_notes]
+    for key, created in pending.relies_on_creation.items():
+        fields.append(_equals(prefix + key, _CREATE, created))
+    return fields
+
+
+def _puts(found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> list[bytes]:
+    key, before, fields = entry.key, found.entry, []
     if before is not None and entry.created == PENDING:  # deleted and then recreated
-        yield from _delete_ops(found, key, prefix)
-        before = None
+        fields, before = _deletes(found, key, prefix), None
     held = lease_of(entry.session)
     lease = held if entry.ends_with_session else 0
-    yield put_op(prefix + key, entry.value, lease)
+    fields.append(_put(prefix + key, entry.value, lease))
     new_holder = entry.session != (before.session if before is not None else "")
     # `found` omits the companion keys that the client may not write.
     lock_exists = bool(entry.session and (new_holder or (found.lock and found.note)))
     note = note_of(entry, held=lock_exists and not entry.ends_with_session)
     if note:
-        yield put_op(NOTES + key, note, lease)
+        fields.append(_put(NOTES + key, note, lease))
     elif found.note and before is not None:
-        yield delete_op(NOTES + key)
-    if new_holder:
-        if entry.session:
-            yield put_op(LOCKS + key, entry.session.encode(), held)
-        else:
-            yield delete_op(LOCKS + key)
+        fields.append(_delete(NOTES + key))
+    if new_holder and entry.session:
+        fields.append(_put(LOCKS + key, entry.session.encode(), held))
+    elif new_holder:
+        fields.append(_delete(LOCKS + key))
+    return fields
 
 
-def _delete_ops(found: StoredEntry, key: bytes, prefix: bytes) -> Iterator[RequestOp]:
-    yield delete_op(prefix + key)
-    if found.note:
-        yield delete_op(NOTES + key)
-    if found.lock:
-        yield delete_op(LOCKS + key)
+def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
+    exist = True, found.note, found.lock
+    return [
+        _delete(each) for each, exists in zip(_parts(prefix, key), exist, strict=True) if exists
+    ]
+
+
+# These return fields of a TxnRequest. Building its messages would take ten times as long.
+
+_CREATE: Final = Compare(target=Compare.CREATE, create_revision=0).SerializeToString()[:-1]
+_MOD: Final = Compare(target=Compare.MOD, mod_revision=0).SerializeToString()[:-1]
+_LEASE: Final = Compare(target=Compare.LEASE, lease=0).SerializeToString()[:-1]
+"""A comparison's target, and the tag of its operand."""
+
+
+def _equals(key: bytes, target: bytes, operand: int) -> bytes:
+    return bytes_field(1, bytes_field(3, key) + target + varint(operand))
+
+
+def _put(key: bytes, value: bytes, lease: int) -> bytes:
+    request = bytes_field(1, key) + bytes_field(2, value) + int_field(3, lease)
+    return bytes_field(2, bytes_field(2, request))
+
+
+def _delete(key: bytes, range_end: bytes = b"") -> bytes:
+    return bytes_field(2, bytes_field(3, bytes_field(1, key) + bytes_field(2, range_end)))

@@ -71,6 +71,14 @@ INLINE_READ_KEYS_MAX: Final = 32
 """More keys than this are read in time slices."""
 LISTED_KEYS_MAX: Final = 20_000
 """A listing that visits more keys is read in pages instead, without skipping folders."""
+INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
+"""Memory limit of the key index. With more data, all keys are read from the store."""
+INDEX_RETRY_S: Final = 600.0
+"""Time after which an index that was too large is loaded again."""
+INDEXED_PAIR_BYTES_MAX: Final = 16 * 1024
+"""Of a larger key-value pair, the index has only the key."""
+INDEX_LISTED_KEYS_MAX: Final = 32_768
+"""The most keys that a request takes from the index, which it does without yielding."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
 PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024

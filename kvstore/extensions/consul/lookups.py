@@ -136,6 +136,7 @@ class ServiceReader:
         self._cache: CacheSection[SharedBody] = self._catalog.responses.section("consul")
         self.by_node: CacheSection[bytes] = self._catalog.responses.section("consul_nodes")
         """Serialized rows that depend on one node. A change leaves those of all others valid."""
+        self._selections: CacheSection[list[Row]] = self._catalog.responses.section("consul_rows")
         self._renderer = ServiceRenderer(self._catalog, view, context.datacenter)
 
     # ---- lookups -------------------------------------------------------------------------
@@ -172,19 +173,27 @@ class ServiceReader:
         return self.near_first(req, [each for _, each in chosen], lambda each: each[1].name)
 
     async def routable(
-        self, req: ConsulRequest, service: ServiceName, predicate: Predicate
+        self, req: ConsulRequest, service: ServiceName, predicate: Predicate, definition: bytes
     ) -> list[Row]:
-        """Returns the matching health rows, without instances on standby. Do not modify them."""
+        """Returns the matching health rows, without instances on standby. Do not modify them.
+        `definition` identifies the predicate."""
         rules = rules_of(req.permissions)
         if not (rules or may_read(req.permissions, service)):
             return []
         query = ServiceQuery(
             "health", service, frozenset(), _node_meta(req), "", False, "", False, rules
         )
-        matches = self._renderer.matches(query, predicate)
-        found = [each async for each in time_sliced(matches) if each is not None]
-        rule = standby_rule([instance for _, instance in found])
-        return [row.fields for row, instance in found if row.fields and not rule.excludes(instance)]
+
+        async def select() -> tuple[list[Row], int]:
+            matches = self._renderer.matches(query, predicate)
+            found = [each async for each in time_sliced(matches) if each is not None]
+            rule = standby_rule([instance for _, instance in found])
+            rows = [row for row, instance in found if not rule.excludes(instance)]
+            size = limits.PARSED_ROW_FACTOR * sum([len(row.text) for row in rows])
+            return [row.fields for row in rows if row.fields], size
+
+        depends_on = self.service_dependencies(service)
+        return list(await self._selections.load((query, definition), depends_on, select))
 
     def near_first(self, req: ConsulRequest, items: list[T], node: Callable[[T], str]) -> list[T]:
         """Moves the items on the `?near` node to the front."""
@@ -248,8 +257,7 @@ class ServiceReader:
         """Returns the client's permissions, or None if they hide nothing in the catalog. All such
         clients share cached responses."""
         rules = rules_of(permissions := self._context.authenticator.permissions())
-        reads_all = rules is not None and rules.reads_all("service") and rules.reads_all("node")
-        return None if reads_all else permissions
+        return None if rules is not None and rules.reads_catalog else permissions
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
         """Returns the topic's index. If the client's is current, first blocks until a change or the

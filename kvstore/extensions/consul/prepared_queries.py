@@ -10,6 +10,7 @@ import json
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
@@ -37,7 +38,7 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import DENIED, ConsulResult, bytes_of
+from kvstore.extensions.consul.response import DENIED, ConsulResult, bytes_of, json_body
 from kvstore.extensions.consul.storage import read_ranges, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
@@ -223,7 +224,8 @@ class QueryEndpoints:
             return self._result(query, [], self._datacenter, 0)
         selector = QuerySelector(definition)
         service = ServiceName(DEFAULT_NAMESPACE, label_of(definition["Service"]))
-        rows = await self._reader.routable(req, service, lambda row: _matches(row, selector))
+        matches, text = partial(_matches, selector=selector), json_body(definition, pretty=False)
+        rows = await self._reader.routable(req, service, matches, text)
         datacenter, failovers = self._datacenter, 0
         if not rows:
             datacenters = self._context.parts.get(Datacenters)

@@ -22,6 +22,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
 from kvstore.frontends.http.fast_path import SharedWait
 from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.messages import channel_of
 from kvstore.store.node.users import UserPermissions
 
 _DECODE_FAILED: Final = "Request decode failed"
@@ -34,6 +35,7 @@ class ConsulRequest:
 
     __slots__ = (
         "_body",
+        "_names",
         "_require_identity",
         "index",
         "name",
@@ -41,7 +43,6 @@ class ConsulRequest:
         "query",
         "request",
         "token",
-        "wait_s",
     )
 
     def __init__(
@@ -56,21 +57,27 @@ class ConsulRequest:
         """The body, cached because the request may later be forwarded to another datacenter."""
         self.request = request
         self.query = request.query
+        self._names: set[str] = set(self.query) if self.query else set()
+        """Most lookups are of absent parameters, which a set answers faster."""
         self.name = name
         """The decoded rest of the path after the route. May contain slashes."""
-        self.token = _token(request)
+        self.token = _header_token(request.headers) or self.text("token")
         self.permissions: UserPermissions | None = None
         """The client's permissions; None means unrestricted. Refreshed after waiting."""
-        self.index = self.number("index", "Invalid index") if self.query else 0
+        self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
-        self.wait_s = _with_jitter(self.requested_wait_s()) if self.query else limits.WAIT_DEFAULT_S
-        """Maximum time that a blocking query waits for a change."""
+        if self.has("wait"):
+            self.requested_wait_s()  # validates it
+
+    @property
+    def wait_s(self) -> float:
+        """Maximum time that a blocking query waits for a change, with new jitter each time."""
+        return _with_jitter(self.requested_wait_s())
 
     @property
     def client(self) -> str:
         """The client's IP address, or "" if the client is on this host."""
-        transport = self.request.transport
-        name = transport.get_extra_info("peername") if transport is not None else None
+        name = None if (channel := channel_of(self.request)) is None else channel.peer
         return _remote_address(name[0]) if isinstance(name, tuple) else ""
 
     async def authenticate(self, authenticator: HttpAuthenticator) -> None:
@@ -89,14 +96,14 @@ class ConsulRequest:
 
     def has(self, name: str) -> bool:
         """Returns whether a parameter is present. Most Consul flags ignore their value."""
-        return name in self.query
+        return name in self._names
 
     def text(self, name: str, default: str = "") -> str:
-        return self.query.get(name, default)
+        return self.query[name] if name in self._names else default
 
     def values(self, name: str) -> Sequence[str]:
         """Returns all values of a repeatable parameter."""
-        return self.query.getall(name, ())
+        return self.query.getall(name) if name in self._names else ()
 
     def number(self, name: str, error_message: str) -> int:
         """Parses a non-negative integer parameter, which defaults to 0."""
@@ -194,10 +201,9 @@ def _describe_json_error(error: Exception) -> str:
     return f"invalid character {rest[0]!r} at byte {error.pos}: {error.msg}"
 
 
-def _token(request: web.Request) -> str:
-    """Returns the client's token from a header or the query string."""
-    token = request.headers.get("X-Consul-Token", "")
-    if not token:
-        kind, _, rest = request.headers.get("Authorization", "").partition(" ")
+def _header_token(headers: Mapping[str, str]) -> str:
+    token = headers.get("X-Consul-Token", "")
+    if not token and "Authorization" in headers:
+        kind, _, rest = headers["Authorization"].partition(" ")
         token = rest.strip() if kind.lower() == "bearer" else ""
-    return token or request.query.get("token", "")
+    return token

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from functools import cache
 from http import HTTPStatus
 from typing import Any, Final
 
+import orjson
 from aiohttp import web
 
 from kvstore.errors import USER_EMPTY, Code, EtcdError
@@ -16,7 +17,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
 from kvstore.frontends.http.authentication import TOKEN_ERRORS
-from kvstore.frontends.http.fast_path import offer
+from kvstore.frontends.http.fast_path import exchange_of, offer
 from kvstore.frontends.http.headers import accepts_gzip
 from kvstore.frontends.http.messages import make_response
 from kvstore.frontends.http.replays import Barrier
@@ -57,23 +58,49 @@ class SharedBody:
         return self._zipped
 
 
-@dataclass(slots=True)
 class ConsulResult:
     """The result of a handler. Requests share results, so do not modify one."""
 
-    value: Any = None
-    """Serialized as JSON unless `body` is set."""
-    index: int | None = None
-    """The value of X-Consul-Index, or None if the endpoint has no index."""
-    status: int = HTTPStatus.OK
-    body: bytes | SharedBody | None = None
-    content_type: str = "application/json"
-    headers: Mapping[str, str] = field(default_factory=lambda: NO_HEADERS)
-    is_current: Callable[[], bool] | None = None
-    """Returns whether the handler would still return this body and index without waiting. If it
-    is set, the HTTP fast path answers identical requests."""
-    barrier: Barrier | None = None
-    """What each of those requests must wait for, if the read is linearizable."""
+    __slots__ = (
+        "barrier", "body", "content_type", "headers", "index", "is_current", "status", "value",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        value: Any = None,
+        index: int | None = None,
+        status: int = 200,
+        body: bytes | SharedBody | None = None,
+        content_type: str = "application/json",
+        headers: Mapping[str, str] = NO_HEADERS,
+        is_current: Callable[[], bool] | None = None,
+        barrier: Barrier | None = None,
+    ) -> None:
+        self.value = value
+        """Serialized as JSON unless `body` is set."""
+        self.index = index
+        """The value of X-Consul-Index, or None if the endpoint has no index."""
+        self.status = status
+        self.body = body
+        self.content_type = content_type
+        self.headers = headers
+        self.is_current = is_current
+        """Returns whether the handler would still return this body and index without waiting. If
+        it is set, the HTTP fast path answers identical requests."""
+        self.barrier = barrier
+        """What each of those requests must wait for, if the read is linearizable."""
+
+    def with_index(self, index: int | None) -> ConsulResult:
+        """Returns a copy that is not offered to the fast path."""
+        return ConsulResult(
+            self.value, index, self.status, self.body, self.content_type, self.headers
+        )
+
+    def with_headers(self, headers: Mapping[str, str]) -> ConsulResult:
+        """Like `with_index`, but replaces the headers."""
+        result = self.with_index(self.index)
+        result.headers = headers
+        return result
 
 
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
@@ -82,27 +109,39 @@ EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=ut
 
 def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
     """Offers the response to the HTTP fast path, unless an identical request would have to wait."""
-    is_current, has_leader = result.is_current, registry.has_leader
-    would_block = req.index and (result.index or 0) <= req.index
-    if is_current is not None and not would_block:
+    is_current = result.is_current
+    if is_current is None or exchange_of(req.request) is None:
+        return
+    if not req.index or (result.index or 0) > req.index:
+        has_leader = registry.has_leader
         barrier = registry.catalog.catch_up if req.has("consistent") else result.barrier
         offer(req.request, lambda: registry.has_leader == has_leader and is_current(), barrier)
 
 
-async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool) -> web.Response:
-    """Builds the HTTP response. Without a leader, the data may be stale."""
-    headers = {**_COMMON_HEADERS, **result.headers}
-    if result.content_type:
-        headers["Content-Type"] = result.content_type
-    if result.index is not None:
-        headers["X-Consul-Index"] = str(max(result.index, 1))
+@cache
+def _fixed_headers(consistency: str, has_leader: bool, denies: bool) -> str:
+    """`consistency` is empty for a response without an index."""
+    headers = _COMMON_HEADERS | (DENY_BY_DEFAULT if denies else {})
+    if consistency:
         headers["X-Consul-Knownleader"] = "true" if has_leader else "false"
         headers["X-Consul-Lastcontact"] = "0"
-        consistency = "stale" if req.has("stale") else "leader"
-        headers["X-Consul-Effective-Consistency"] = (
-            "consistent" if req.has("consistent") else consistency
-        )
+        headers["X-Consul-Effective-Consistency"] = consistency
         headers["X-Consul-Query-Backend"] = "blocking-query"
+    return "".join(f"\r\n{name}: {value}" for name, value in headers.items())
+
+
+async def respond(
+    req: ConsulRequest, result: ConsulResult, *, has_leader: bool, denies: bool = False
+) -> web.Response:
+    """Builds the HTTP response. Without a leader, the data may be stale. `denies` is whether
+    authentication is enabled."""
+    headers = {} if result.headers is NO_HEADERS else dict(result.headers)
+    if result.content_type:
+        headers["Content-Type"] = result.content_type
+    mode = ""
+    if result.index is not None:
+        headers["X-Consul-Index"] = str(max(result.index, 1))
+        mode = "consistent" if req.has("consistent") else "stale" if req.has("stale") else "leader"
     content = result.body
     if content is None:
         content = json_body(result.value, pretty=req.has("pretty"))
@@ -110,7 +149,8 @@ async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool)
     if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
         body = await (content if isinstance(content, SharedBody) else SharedBody(body)).zipped()
         headers["Content-Encoding"] = "gzip"
-    return make_response(req.request, result.status, headers, body)
+    fixed = _fixed_headers(mode, has_leader, denies)
+    return make_response(req.request, result.status, headers, body, fixed)
 
 
 def json_text(value: Any, *, pretty: bool) -> str:
@@ -122,7 +162,13 @@ def json_text(value: Any, *, pretty: bool) -> str:
 
 def json_body(value: Any, *, pretty: bool) -> bytes:
     """Serializes a value as a complete response body."""
-    return bytes_of(json_text(value, pretty=pretty)) + (b"\n" if pretty else b"")
+    if pretty:
+        return bytes_of(json_text(value, pretty=True)) + b"\n"
+    try:
+        # The copy drops the unused part of orjson's buffer, which cached values would retain.
+        return bytes(memoryview(orjson.dumps(value)))
+    except TypeError:  # such as an unpaired surrogate, or an integer beyond 64 bits
+        return bytes_of(json_text(value, pretty=False))
 
 
 def bytes_of(text: str) -> bytes:

@@ -16,7 +16,7 @@ from kvstore.extensions.consul.acl import (
 from kvstore.extensions.consul.filtering import Predicate
 from kvstore.extensions.consul.model.services import service_id_of, tags_of
 from kvstore.extensions.consul.nodes import ConsulNode
-from kvstore.extensions.consul.response import bytes_of, json_text
+from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.rows import health_row, service_row
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.model.instances import Instance, node_of
@@ -186,9 +186,9 @@ def near_first(near: str, items: list[T], node: Callable[[T], str]) -> list[T]:
 
 def json_item(value: Any, *, pretty: bool) -> bytes:
     """Serializes one item for `json_list`."""
-    text = json_text(value, pretty=pretty)
+    text = json_body(value, pretty=pretty)
     # Safe because JSON strings never contain a literal newline.
-    return bytes_of(text.replace("\n", "\n    ") if pretty else text)
+    return text[:-1].replace(b"\n", b"\n    ") if pretty else text
 
 
 def json_list(items: Sequence[bytes], *, pretty: bool) -> bytes:

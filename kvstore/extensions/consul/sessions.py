@@ -15,6 +15,7 @@ from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )
+from kvstore.extensions.consul.key_index import KeyIndex
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import (
@@ -28,7 +29,7 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import ConsulResult, bytes_of
+from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
 from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values, write
 from kvstore.frontends.grpc.keys import put_op
@@ -50,6 +51,12 @@ class _SessionList(NamedTuple):
     sessions: Sequence[dict[str, Any]]
 
 
+class _Renewed(NamedTuple):
+    node: str
+    lease: int
+    body: bytes
+
+
 class SessionEndpoints:
     """Endpoints under `/v1/session/`."""
 
@@ -59,9 +66,15 @@ class SessionEndpoints:
         watches: KeyWatches,
         leases: Leases,
         checks: SessionChecks | None = None,
+        index: KeyIndex | None = None,
     ) -> None:
         """Without `checks`, a session that depends on a health check is rejected."""
         self._checks = checks
+        self._index = index
+        self._renewed: BoundedCache[bytes, _Renewed] = BoundedCache(
+            size_max=_NODES_BYTES_MAX, size_of=lambda each: 400 + 3 * len(each.body)
+        )
+        """The recently renewed sessions, by their encoded KeyValue."""
         self._nodes: BoundedCache[str, str] = BoundedCache(
             size_max=_NODES_BYTES_MAX, size_of=lambda node: 200 + len(node)
         )
@@ -86,7 +99,9 @@ class SessionEndpoints:
         session = read_session(fields, agent_of(req, self._context))
         self._authorizer.require("session", session.node)
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
-        async with self._leases.granted(lease_ttl_s) as lease:
+
+        async def store(lease: int) -> None:
+            nonlocal session
             session = session._replace(id=new_id(lease, secrets.randbits(64)))
             permit_key(self._node, _key(session.id))  # before revealing the status of any check
             if self._checks is not None:
@@ -95,6 +110,8 @@ class SessionEndpoints:
                 raise _server_error(failure)
             put = put_op(_key(session.id), session.stored(), lease)
             await write(self._node, TxnRequest(success=[put]))
+
+        await self._leases.grant_for(lease_ttl_s, store)
         self._nodes.put(session.id, session.node)
         return ConsulResult({"ID": session.id})
 
@@ -112,6 +129,15 @@ class SessionEndpoints:
         """Restarts a session's TTL."""
         note_kind(None)
         id_ = req.require_name("session")
+        pair = self._index.pair(_key(id_)) if self._index and not req.has("pretty") else None
+        if pair is None or (known := self._renewed.get(pair)) is None or self._is_hidden(id_):
+            return await self._find_and_renew(id_, pair)
+        self._authorizer.require("session", known.node)
+        if not await self._leases.renew(known.lease):
+            raise _not_found(id_)
+        return ConsulResult(body=known.body, index=self._node.revision)
+
+    async def _find_and_renew(self, id_: str, pair: bytes | None) -> ConsulResult:
         lease = lease_of(id_)
         if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
             if (node := self._nodes.get(id_)) is not None and self._authorizer.allows(
@@ -126,7 +152,10 @@ class SessionEndpoints:
             found = found if found.sessions else await self._find(id_)
             renewed = found.sessions and await self._leases.renew(lease)
         if not renewed:
-            raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+            raise _not_found(id_)
+        if pair is not None:
+            body = json_body(found.sessions, pretty=False)
+            self._renewed.put(pair, _Renewed(found.sessions[0]["Node"], lease, body))
         return ConsulResult(found.sessions, found.revision)
 
     async def info(self, req: ConsulRequest) -> ConsulResult:
@@ -156,15 +185,20 @@ class SessionEndpoints:
     async def _find(self, id_: str, *, stale: bool = False) -> _SessionList:
         """Returns a session that the client is about to change, if it exists."""
         revision, (stored,) = await read_values(self._node, [_key(id_)], stale=stale)
-        permissions = self._context.authenticator.permissions()
-        hidden = permissions and not (
-            permissions.rules or permissions.readable.covers(_key(id_), b"")
-        )
-        if hidden or stored is None or (session := Session.read(stored.value)) is None:
+        if (
+            self._is_hidden(id_)
+            or stored is None
+            or (session := Session.read(stored.value)) is None
+        ):
             return _SessionList(revision, [])
         self._authorizer.require("session", session.node)
         self._nodes.put(id_, session.node)
         return _SessionList(revision, [session.to_json(stored.modified)])
+
+    def _is_hidden(self, id_: str) -> bool:
+        """Returns whether the client is a user who may not read a session."""
+        user = self._context.authenticator.permissions()
+        return not (user is None or user.rules or user.readable.covers(_key(id_), b""))
 
     async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
         """Returns the sessions visible to the client, optionally only those of one node."""
@@ -181,6 +215,10 @@ class SessionEndpoints:
             ):
                 sessions.append(session.to_json(kv.mod_revision))
         return _SessionList(revision, sessions)
+
+
+def _not_found(id_: str) -> ApiError:
+    return ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
 
 
 def _key(id_: str) -> bytes:

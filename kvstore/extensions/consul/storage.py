@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
-from kvstore.extensions.consul.model.keys import StoredValue
+from kvstore.extensions.consul.model.keys import StoredValue, prefix_end, stored_value
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
@@ -30,11 +31,12 @@ from kvstore.registry.errors import not_written
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import ReadResult
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.node.users import Principal, UserPermissions
 
 # ---- keys ----------------------------------------------------------------------------------------
 
 
+_SUCCEEDED: Final = TxnResponse(succeeded=True).SerializeToString()
 Ranges = Sequence[tuple[bytes, bytes]]
 """Pairs of key and range end, as in etcd requests."""
 
@@ -75,8 +77,25 @@ async def read_values(
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
-def stored_value(kv: Any) -> StoredValue:
-    return StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
+async def read_pages(
+    node: Node,
+    prefix: bytes,
+    charge: Callable[[int], None],
+    *,
+    revision: int = 0,
+    keys_only: bool = False,
+) -> AsyncIterator[tuple[int, Any]]:
+    """Yields the local key-value pairs with a prefix in pages, all at the same revision."""
+    request = RangeRequest(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        revision=revision,
+        serializable=True,
+        keys_only=keys_only,
+    )
+    async for at, body, _ in node.range_chunks(request, limits.PAGE_BYTES):
+        charge(len(body))
+        yield at, RangeResponse.FromString(body).kvs
 
 
 def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
@@ -107,7 +126,7 @@ async def write(node: Node, request: TxnRequest) -> int:
     The client needs permission for every operation. The caller must limit the number of operations,
     because the etcd API's limit is not applied here.
     """
-    puts = [each.request_put for each in request.success if each.HasField("request_put")]
+    puts = [each.request_put for each in request.success[:] if each.HasField("request_put")]
     check_quota(node, sum(map(put_cost, puts)))
     payload = request.SerializeToString()
     if len(payload) > node.config.max_request_bytes:
@@ -118,7 +137,7 @@ async def write(node: Node, request: TxnRequest) -> int:
         if error == LEASE_NOT_FOUND:  # the session expired in the meantime
             return 0
         raise
-    return result.revision if TxnResponse.FromString(result.body).succeeded else 0
+    return result.revision if result.body.startswith(_SUCCEEDED) else 0
 
 
 async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, bytes]:
@@ -155,6 +174,11 @@ class Leases:
                 await self.revoke(lease)
             raise
 
+    async def grant_for(self, ttl_s: int, store: Callable[[int], Awaitable[None]]) -> None:
+        """Calls `store` within `granted`, which compiled code cannot use."""
+        async with self.granted(ttl_s) as lease:
+            await store(lease)
+
     async def revoke(self, lease: int) -> None:
         """Revokes a lease and deletes its keys. Idempotent."""
         try:
@@ -169,10 +193,21 @@ class Leases:
         The client needs write permission for every key attached to the lease. If `key` is the only
         one, the check needs no round trip to other members.
         """
-        users = self._node.users
-        permitted = users.state.enabled
+        node = self._node
+        if node.try_renew(lease):
+            return True
+        permitted = node.users.state.enabled
         if key:
-            permit_key(self._node, key)
+            permit_key(node, key)
         elif permitted:
-            await users.permit_leases(PRINCIPAL.get(), (lease,), writing=True)
-        return bool(await awaited(lambda done: self._node.lease_keep_alive(lease, done, permitted)))
+            caller = _Caller(PRINCIPAL.get())
+            return bool(await awaited(partial(node.renewals.renew_if_permitted, lease, caller)))
+        return bool(await awaited(lambda done: node.lease_keep_alive(lease, done, permitted)))
+
+
+class _Caller:
+    peer = ""
+    deliverable = True
+
+    def __init__(self, principal: Principal | None) -> None:
+        self.principal = principal

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import binascii
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -88,7 +87,7 @@ class TxnEndpoint:
         revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
         found = [
-            (keys[position][0], {"KV": entry.to_json(with_value=value)})
+            (keys[position][0], {"KV": entry.to_json(with_value=value, revision=revision)})
             for position, entry, value in outcome.results
         ]
         if catalog_ops is not None:
@@ -135,6 +134,8 @@ def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
         }
         if "kv" in kinds:
             operations.append(_operation(_object(kinds["kv"])))
+            if len(kinds) == 1:
+                continue
         for kind, schema in _OBJECTS.items():
             if kind.lower() in kinds:
                 fields = read(schema, kinds[kind.lower()])
@@ -144,10 +145,10 @@ def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
     return operations
 
 
-def _operation(raw: Mapping[str, Any]) -> KvOperation:
+def _operation(raw: dict[str, Any]) -> KvOperation:
     fields = {name.lower(): value for name, value in raw.items()}
     try:
-        value = base64.b64decode(_field(str, fields, "Value"), validate=True)
+        value = binascii.a2b_base64(_field(str, fields, "Value"), strict_mode=True)
     except (binascii.Error, ValueError) as error:
         raise _parse_error(f"Value is not valid base64: {error}") from None
     key = _field(str, fields, "Key")
@@ -167,7 +168,7 @@ def _operation(raw: Mapping[str, Any]) -> KvOperation:
     )
 
 
-def _field(kind: type[Any], fields: Mapping[str, Any], name: str) -> Any:
+def _field(kind: type[Any], fields: dict[str, Any], name: str) -> Any:
     """Returns a field, or its type's zero value if it is omitted."""
     value = fields.get(name.lower())
     if value is None:
@@ -177,7 +178,7 @@ def _field(kind: type[Any], fields: Mapping[str, Any], name: str) -> Any:
     return value
 
 
-def _object(value: Any) -> Mapping[str, Any]:
+def _object(value: Any) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise _parse_error("each operation must be an object")
     return value

@@ -194,6 +194,9 @@ class ConsulView:
         """The services by label."""
         self._nodes: dict[str, _NodeIndex] = {}
         """The nodes that have services, by name."""
+        self._node_names: list[str] | None = None
+        self.node_rows: dict[str, bytes] = {}
+        """The JSON of the nodes that have been listed since they last changed."""
         self.failing: dict[str, dict[InstanceName, None]] = {}
         """By node, the instances with a check that is not passing."""
         self.failing_nodes: set[str] = set()
@@ -251,7 +254,10 @@ class ConsulView:
         """Returns the names of all nodes that have a service or a stored record."""
         if only_failing:
             return sorted(sorted(self.failing.keys() | self.failing_nodes), key=str.lower)
-        return sorted(sorted(self._nodes.keys() | self.keys.nodes.keys()), key=str.lower)
+        if self._node_names is None:
+            names = sorted(self._nodes.keys() | self.keys.nodes.keys())
+            self._node_names = sorted(names, key=str.lower)
+        return list(self._node_names)
 
     def node(self, name: str) -> ConsulNode | None:
         """Returns a node, or None if it is unknown."""
@@ -356,7 +362,7 @@ class ConsulView:
         before = _visible_instance(then) if then is not None else None
         after = _visible_instance(now) if now is not None else None
         nodes = [each.node for each in (before, after) if each is not None]
-        derived = self._derived_addresses(nodes) if self._responses.size else {}
+        derived = self._derived_addresses(nodes)
         if now is None:
             del self._instances[name]
         else:
@@ -378,8 +384,7 @@ class ConsulView:
             self.timed.pop(name, None)
         self._update_agent_managed(name, now)
         self._update_failing(name, before, after)
-        if self._responses.size:
-            self._invalidate_instance(name, nodes, derived)
+        self._invalidate_instance(name, nodes, derived)
         self.change_index.advance(topics, revision)
 
     def _invalidate_instance(
@@ -391,12 +396,16 @@ class ConsulView:
         self._responses.invalidate(service_dependency(name.service))
         for node in nodes:
             if node in derived and derived[node] != self._derived_address(node):
+                self._node_names = None
                 self._invalidate_node(node)
             else:
                 self._responses.invalidate(node_dependency(node))
 
     def _invalidate_node(self, name: str) -> None:
         """Removes the cached responses that contain a node."""
+        self.node_rows.pop(name, None)
+        if not self._responses.size:
+            return
         for dependency in (ANY_CHANGE, NODES, node_dependency(name)):
             self._responses.invalidate(dependency)
         for instance_name in self._nodes.get(name, _NONE).names():
@@ -487,8 +496,9 @@ class ConsulView:
         node = after or before
         assert node is not None
         name = node.name
-        if self._responses.size:
-            self._invalidate_node(name)
+        if before is None or after is None:
+            self._node_names = None
+        self._invalidate_node(name)
         services = {each.service for each in self._nodes.get(name, _NONE).names()}
         derived = ConsulNode(name, name)
         before, after = before or derived, after or derived

@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.errors import REQUEST_TOO_LARGE, Code, EtcdError
+from kvstore.errors import INVALID_AUTH_TOKEN, REQUEST_TOO_LARGE, Code, EtcdError
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
 from kvstore.extensions.consul.model.services import service_name_of, service_of
 from kvstore.extensions.consul.storage import kv_prefix
@@ -89,9 +89,11 @@ class Authorizer:
         principal = PRINCIPAL.get()
         if principal is None or principal.method is not AuthMethod.ACL:
             return None
-        if principal.needs:  # which need not be evaluated again
-            principal = Principal(AuthMethod.ACL, principal.user, principal.at)
-        return rules_of(self._node.users.permissions(principal))
+        if not (auth := self._node.users.state).enabled:
+            return None
+        if (permissions := auth.token_permissions(principal)) is None:
+            raise INVALID_AUTH_TOKEN
+        return permissions.rules
 
     def allows(self, resource: str, name: str | bytes, access: Access = Access.WRITE) -> bool:
         """Returns whether `require` would succeed."""

@@ -12,7 +12,6 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
@@ -331,7 +330,7 @@ class LocalApi(HttpApi):
         warning = (
             {} if sidecar is None else {"Warning": f'299 - "{member_api.SIDECAR_UNSUPPORTED}"'}
         )
-        return replace(await self._commit(), headers=warning)
+        return (await self._commit()).with_headers(warning)
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         await self._require(req, "write", lambda: [self._owner(req.require_name("service ID"))])

@@ -27,8 +27,10 @@ A session is a lease, so it and all keys attached to it expire together. Its ID 
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -63,8 +65,8 @@ class ConsulEntry(NamedTuple):
     modified: int = 0
     """`created` and `modified` are revisions, or 0 if the key does not exist."""
 
-    def to_json(self, *, with_value: bool = True) -> dict[str, Any]:
-        """Returns the JSON representation for Consul clients."""
+    def to_json(self, *, with_value: bool = True, revision: int = PENDING) -> dict[str, Any]:
+        """Returns the JSON representation for Consul clients. `revision` replaces `PENDING`."""
         fields: dict[str, Any] = {
             "LockIndex": self.lock_index,
             "Key": key_text(self.key),
@@ -73,7 +75,9 @@ class ConsulEntry(NamedTuple):
         }
         if self.session:
             fields["Session"] = self.session
-        return {**fields, "CreateIndex": self.created, "ModifyIndex": self.modified}
+        fields["CreateIndex"] = revision if self.created == PENDING else self.created
+        fields["ModifyIndex"] = revision if self.modified == PENDING else self.modified
+        return fields
 
 
 class StoredValue(NamedTuple):
@@ -83,6 +87,10 @@ class StoredValue(NamedTuple):
     created: int
     modified: int
     lease: int
+
+
+def stored_value(kv: Any) -> StoredValue:
+    return StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
 class StoredEntry(NamedTuple):
@@ -99,13 +107,16 @@ class StoredEntry(NamedTuple):
     """The revision of the value, or 0 if it does not exist."""
 
 
+_ABSENT: Final = StoredEntry()
+
+
 def assemble_entry(
     key: bytes, value: StoredValue | None, note: StoredValue | None, lock: StoredValue | None
 ) -> StoredEntry:
     """Assembles a Consul key from its three stored parts."""
     companion_revisions = (note.modified if note else 0, lock.modified if lock else 0)
     if value is None:
-        return StoredEntry(None, 0, *companion_revisions)
+        return StoredEntry(None, 0, *companion_revisions) if note or lock else _ABSENT
     flags = lock_index = held = 0
     if note is not None and note.modified == value.modified:
         flags, lock_index, held = _read_note(note.value)
@@ -128,9 +139,11 @@ def assemble_entry(
 def note_of(entry: ConsulEntry, *, held: bool = False) -> bytes:
     """Returns the note to store with a value, or empty bytes if none is needed. Set `held` only if
     the lock key is certain to exist when the write commits."""
+    if not (entry.flags or entry.lock_index or held):
+        return b""
     fields = {"Flags": entry.flags, "LockIndex": entry.lock_index, "Held": int(held)}
-    fields = {name: number for name, number in fields.items() if number}
-    return json.dumps(fields, separators=(",", ":")).encode() if fields else b""
+    text = ",".join([f'"{name}":{number}' for name, number in fields.items() if number])
+    return f"{{{text}}}".encode()
 
 
 def _read_note(value: bytes) -> tuple[int, int, int]:
@@ -164,6 +177,8 @@ DELETE: Final = "delete"
 """Session behaviors: what happens to a session's keys when it is invalidated."""
 
 _LEASE_BITS: Final = 64
+_USUAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_CACHED_SESSION_BYTES_MAX: Final = 1024
 
 
 class Session(NamedTuple):
@@ -234,6 +249,15 @@ class Session(NamedTuple):
             return None
 
 
+_cached_session: Final = lru_cache(maxsize=1024)(Session.read)
+
+
+def stored_session(value: bytes) -> Session | None:
+    """Like `Session.read`, but remembers the sessions that were used last."""
+    is_small = len(value) <= _CACHED_SESSION_BYTES_MAX
+    return _cached_session(value) if is_small else Session.read(value)
+
+
 def _of(kind: type, fields: Mapping[str, Any], name: str) -> Any:
     value = fields[name]
     if type(value) is not kind:
@@ -248,8 +272,11 @@ def new_id(lease: int, random: int) -> str:
 
 def lease_of(session_id: str) -> int:
     """Returns a session's lease ID, or 0 if `session_id` is malformed."""
+    if not session_id:
+        return 0
     try:
-        number = UUID(session_id).int
+        is_usual = _USUAL_ID.fullmatch(session_id)  # `UUID` takes three times as long
+        number = int(session_id.replace("-", ""), 16) if is_usual else UUID(session_id).int
     except ValueError:
         return 0
     return number & ((1 << _LEASE_BITS) - 1)

@@ -6,8 +6,7 @@ import random
 
 import pytest
 
-from kvstore.extensions.consul import health
-from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul import health, kv_store, limits
 from kvstore.extensions.consul.model.keys import prefix_end
 from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
@@ -41,6 +40,7 @@ async def test_lists_follow_random_changes(tmp_path):
                 await api.put("catalog/deregister", {"Node": node, "ServiceID": service})
                 for each in [service] if service else ["", "x", "y"]:
                     expected.pop((node, each), None)
+            assert await api.get("catalog/nodes") == await api.get("catalog/nodes?pretty")
             for state in (*STATES, "any"):
                 rows = await api.get(f"health/state/{state}{rng.choice(('', '?pretty'))}")
                 assert [((row["Node"], row["ServiceID"]), row["Status"]) for row in rows] == [
@@ -66,9 +66,11 @@ async def test_only_changed_nodes_are_rendered(tmp_path, monkeypatch):
 
 
 @pytest.mark.patches
+@pytest.mark.parametrize("index_bytes", [0, limits.INDEX_BYTES_MAX])
 @on_loop
-async def test_folders_are_listed_by_their_first_readable_key(tmp_path, monkeypatch):
-    monkeypatch.delattr(KeyStore, "_pages")  # which would visit every key
+async def test_folders_are_listed_by_their_first_readable_key(tmp_path, monkeypatch, index_bytes):
+    monkeypatch.delattr(kv_store, "read_pages")  # which would visit every key
+    monkeypatch.setattr(limits, "INDEX_BYTES_MAX", index_bytes)
     async with secured(tmp_path) as root:
         keys = ["a", "a/1", "a/2", "a0", "b/1", "b/2/x", "c/1", "d"]
         await root.put("txn", [{"KV": {"Verb": "set", "Key": each}} for each in keys])

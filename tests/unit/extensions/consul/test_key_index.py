@@ -1,0 +1,98 @@
+"""The key index returns what the store does, while it loads, changes and overflows."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+
+import pytest
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.key_index import KeyIndex, SortedKeys
+from kvstore.extensions.consul.response import json_body
+from kvstore.extensions.consul.storage import read_values, write
+from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.pb.rpc_pb2 import TxnRequest
+from tests.unit.extensions.consul.api import json_of, serving
+from tests.unit.store.node.nodes import until
+from tests.unit.store.node.on_loop import on_loop
+
+
+def test_sorted_keys_match_a_set():
+    rng, keys = random.Random(1), SortedKeys()
+    added = {b"/" + bytes(rng.choices(b"ab/\xff\0", k=rng.randrange(9))): 0 for _ in range(20_000)}
+    for key in added:
+        keys.add(key)
+    for removed in (b"none", b"/a", b"/b", b"/"):
+        for key in [each for each in added if each.startswith(removed)]:
+            keys.remove(key)
+            del added[key]
+        for prefix in (b"/", b"/a", b"/b/", b"/\xff"):
+            rests = sorted(each[len(prefix) :] for each in added if each.startswith(prefix))
+            assert keys.under(prefix, b"", len(rests)) == [prefix + each for each in rests]
+            assert keys.under(prefix, b"", len(rests) - 1) is None
+            for separator in (b"/", b"ab", b"\xff"):
+                expected = {prefix + b"".join(each.partition(separator)[:2]) for each in rests}
+                assert keys.under(prefix, separator, len(rests)) == sorted(expected)
+
+
+@on_loop
+async def test_changes_during_the_load_are_kept(tmp_path):
+    rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]
+    async with serving(tmp_path) as api:
+        node = (await api.opened.world.leader()).node
+        await write(node, TxnRequest(success=[put_op(each, bytes(300)) for each in keys]))
+        index, writes = KeyIndex(node, b"/k/"), 0
+        task = asyncio.create_task(index.run())
+        while not index.ready:
+            changed, deleted = rng.sample(keys, 2)
+            await write(node, TxnRequest(success=[put_op(changed, b"new"), delete_op(deleted)]))
+            writes += 1
+        _, values = await read_values(node, keys)
+        assert writes and index.values(keys) == values
+        assert index.under(b"/k/") == [key for key, each in zip(keys, values, strict=True) if each]
+        task.cancel()
+
+
+@pytest.mark.patches
+@on_loop
+async def test_too_much_data_is_left_to_the_store(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "INDEX_BYTES_MAX", 2000)
+    monkeypatch.setattr(limits, "INDEX_RETRY_S", 0.01)
+    async with serving(tmp_path) as api:
+        node = (await api.opened.world.leader()).node
+        index = KeyIndex(node, b"/k/")
+        task = asyncio.create_task(index.run())
+        await until(lambda: index.ready)
+        await write(node, TxnRequest(success=[put_op(b"/k/a", bytes(2000)), put_op(b"/k/b", b"")]))
+        assert (index.row(b"/k/b"), index.under(b"/k/")) == (None, None)
+        assert await index.read([b"/k/b"]) == await read_values(node, [b"/k/b"])
+        await write(node, TxnRequest(success=[delete_op(b"/k/a")]))
+        await until(lambda: index.under(b"/k/") == [b"/k/b"])
+        task.cancel()
+
+
+@on_loop
+async def test_responses_equal_those_from_the_store(tmp_path):
+    rng, session = random.Random(1), ""
+    async with serving(tmp_path) as api:
+        await api.put("kv/first")
+        for step in range(60):
+            if step % 20 == 0:
+                await api.request("PUT", f"session/destroy/{session}")
+                body = {"LockDelay": 0}
+                session = json_of(await api.request("PUT", "session/create", body))["ID"]
+            key = rng.choice(("a", "a/1", "b"))
+            query = rng.choice(("", "flags=7", f"acquire={session}", f"release={session}"))
+            value = bytes(rng.choice((0, 1, 2, 3, limits.INDEXED_PAIR_BYTES_MAX)))
+            await api.request(rng.choice(("PUT", "PUT", "DELETE")), f"kv/{key}?{query}", value)
+            stored = await api.get("kv/?recurse&pretty")  # which never uses the index
+            assert await api.get("kv/?recurse") == stored
+            assert await api.get("kv/?keys") == [each["Key"] for each in stored]
+            response = await api.request("GET", f"kv/{key}")
+            assert json.loads(response.body or "[]") == [e for e in stored if e["Key"] == key]
+
+
+def test_values_that_orjson_rejects_are_serialized():
+    assert json_body(["\ud800", 2**64], pretty=False) == b'["?",18446744073709551616]'
