@@ -35,25 +35,28 @@ COMPILED = {
         "leases key_counts machine mvcc overwritten range_cache ranges results tables txn view "
         "wire"
     ),
+    "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
-    "read_queue stages threads deferred_replication",
+    "callbacks pending_renewals read_queue stages threads deferred_replication",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "body_fields change_index check_definitions "
-    "check_states filtering kv kv_operations nodes request response rows service_rows view",
-    "kvstore/frontends/http": "connection fast_path messages",
+    "kvstore/extensions/consul": "agent app body_fields change_index check_definitions check_states "
+    "filtering health key_index key_watches kv kv_operations kv_store lookups nodes request "
+    "response rows service_rows sessions txn view",
+    "kvstore/extensions/consul/acl": "__init__",
+    "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "keys services",
     "kvstore/model": "foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
-    "lifecycle liveness lookups selection service",
+    "lifecycle liveness lookups response_cache selection service write_path",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
     "kvstore/extensions/zookeeper": "jute pipeline reads session watches",
@@ -88,7 +91,7 @@ def compiled_sources() -> list[str]:
         for directory, names in COMPILED.items()
         for name in names.split()
         for path in glob(f"{directory}/{name}.py")
-        if not path.endswith(("__init__.py", "raft/errors.py", "raft/config.py"))
+        if name != "*" or not path.endswith(("__init__.py", "raft/errors.py", "raft/config.py"))
     }
     return sorted(found)
 
