@@ -27,7 +27,7 @@ from benchmarks.comparison.session import Session, main, parser_of
 from benchmarks.discovery import contenders
 from benchmarks.discovery.catalog import INSTANCES, Catalog, call
 from benchmarks.discovery.contenders import CONSUL, Contender
-from benchmarks.discovery.tools import wrk
+from benchmarks.discovery.tools import Summary, wrk
 from benchmarks.sides import version_of
 from tests.support.command import kvstore
 
@@ -40,14 +40,18 @@ class Row(NamedTuple):
     body: object = None
     method: str = ""
     after_change: bool = False
-    """Whether to time single requests, each after a change to the catalog."""
+    """Whether to time single requests, each after a change to a node, an instance and a key."""
+    all_servers: bool = False
+    """Whether to spread the connections over the servers."""
 
 
 _NODE = {"Node": "node-$i", "Address": "172.16.0.1", "SkipNodeUpdate": True}
+_INSTANCE = {**_NODE, "Service": {"Service": "new-$i", "ID": "n$n"}}
 _TXN = [{"KV": {"Verb": "set", "Key": f"txn/$n/{each}", "Value": "dg=="}} for each in range(3)]
 ROWS = (
     Row("kv-get", "kv/config/$i/0"),
     Row("kv-get-uncached", "kv/config/$i/0?n=$n"),
+    Row("kv-get-raw", "kv/config/$i/0?raw"),
     Row("kv-recurse", "kv/config/$i/?recurse"),
     Row("kv-recurse-uncached", "kv/config/$i/?recurse&n=$n"),
     Row("kv-keys-uncached", "kv/config/?keys&separator=/&n=$n"),
@@ -61,12 +65,14 @@ ROWS = (
     Row("query", "query/query-0/execute"),
     Row("agent-self", "agent/self"),
     Row("agent-services", "agent/services"),
+    Row("agent-checks", "agent/checks"),
     Row("leader", "status/leader"),
     Row("session-info", "session/info/$s"),
     Row("state-critical", "health/state/critical", after_change=True),
     Row("state-any", "health/state/any", after_change=True),
     Row("catalog-nodes", "catalog/nodes", after_change=True),
     Row("catalog-services", "catalog/services", after_change=True),
+    Row("kv-recurse-all", "kv/config/?recurse", after_change=True),
     Row("session-renew", "session/renew/$s", method="PUT"),
     Row("check-pass", "agent/check/pass/service:local-0", method="PUT"),
     Row("kv-put", "kv/data/$i", "$n"),
@@ -74,7 +80,8 @@ ROWS = (
     Row("kv-acquire", "kv/lock/$n?acquire=$s", "v"),
     Row("txn", "txn", _TXN),
     Row("session-create", "session/create", {"TTL": "24h"}),
-    Row("register", "catalog/register", {**_NODE, "Service": {"Service": "new-$i", "ID": "n$n"}}),
+    Row("register", "catalog/register", _INSTANCE),
+    Row("register-all-servers", "catalog/register", _INSTANCE, all_servers=True),
     Row("agent-register", "agent/service/register", {"Name": "own-$i", "Meta": {"n": "$n"}}),
 )
 _RESOURCES = ("agent", "key", "node", "query", "service", "session")
@@ -90,6 +97,7 @@ class Target:
     pids: Sequence[int]
     port: int
     catalog: Catalog
+    all_ports: Sequence[int]
     session: str = ""
 
     def load(self) -> None:
@@ -109,11 +117,18 @@ class Target:
         body = "" if row.body is None else json.dumps(row.body)
         path = "/v1/" + row.path.replace("$s", self.session)
         request = row.method or ("PUT" if body else "GET"), path, body, self.catalog.token
+        ports = self.all_ports if row.all_servers else [self.port]
+
+        def send(port: int) -> Summary:
+            arguments = *request, self.catalog.nodes, next(_NUMBERS)
+            return wrk(port, "template.lua", arguments, round(32 / len(ports)), seconds)
+
         before = cpu_s(self.pids)
-        arguments = *request, self.catalog.nodes, next(_NUMBERS)
-        found = wrk(self.port, "template.lua", arguments, 32, seconds)
-        cpu_us = (cpu_s(self.pids) - before) * 1e6 / found.count
-        return Run(found.rate, cpu_us, found.p99_ms, found.response_bytes)
+        with ThreadPoolExecutor() as pool:
+            found = list(pool.map(send, ports))
+        cpu_us = (cpu_s(self.pids) - before) * 1e6 / sum(each.count for each in found)
+        rate, p99_ms = sum(each.rate for each in found), max(each.p99_ms for each in found)
+        return Run(rate, cpu_us, p99_ms, found[0].response_bytes)
 
     def after_change(self, row: Row, _seconds: int) -> Run:
         """Returns the median of five requests. `p99_ms` is the longest wait of another request
@@ -123,6 +138,7 @@ class Target:
             body = self.catalog.registration(0, 0)
             body["NodeMeta"] = body["Service"]["Meta"] = {"change": str(next(_NUMBERS))}
             call(self.port, "PUT", "/v1/catalog/register", body, self.catalog.token)
+            call(self.port, "PUT", "/v1/kv/config/0/0", next(_NUMBERS), self.catalog.token)
             before = cpu_s(self.pids)
             return self._time_ms(row.path), (cpu_s(self.pids) - before) * 1e6
 
@@ -179,7 +195,7 @@ def _measure(session: Session, instances: int, acl: bool) -> None:
                 )
                 token = created["SecretID"]
             catalog = Catalog(instances // INSTANCES, max(1, instances // 20), token)
-            targets.append(Target(name, servers.pids, port, catalog))
+            targets.append(Target(name, servers.pids, port, catalog, servers.http_ports))
         with ThreadPoolExecutor() as pool:
             list(pool.map(Target.load, targets))
         title = f"{instances:,} instances{', ACL token' if acl else ''}"

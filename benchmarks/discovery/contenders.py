@@ -53,6 +53,8 @@ class Contender:
     """A follower's DNS port."""
     http_port: int = 0
     """A follower's Consul API port, or 0 if it has no such API."""
+    http_ports: Sequence[int] = ()
+    """The same of every server."""
     parameters: str = "passing&stale"
     fresh: bool = True
     """Whether answers follow changes at once, rather than when a cache entry expires."""
@@ -145,7 +147,8 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
         leader = ports[side.leader.name][0]
         http, dns_port = ports[side.followers()[0].name]
         _eventually(lambda: call(leader, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
-        yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http)]
+        every = [each[0] for each in ports.values()]
+        yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http, every)]
 
 
 @contextlib.contextmanager
@@ -200,7 +203,10 @@ def consul(directory: Path, services: int, token: str = "") -> Iterator[Sequence
         follower = next(own for own in ports if own is not leader)
         catalog, cached = Catalog(services), ports[-1]
         yield (
-            Contender("consul", catalog, pids, leader["http"], follower["dns"], follower["http"]),
+            Contender(
+                "consul", catalog, pids, leader["http"], follower["dns"], follower["http"],
+                [own["http"] for own in ports],
+            ),
             Contender(
                 "consul-cached", catalog, pids, leader["http"], cached["dns"], cached["http"],
                 parameters="passing&stale&cached",
