@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 
 import pytest
@@ -91,7 +90,8 @@ async def test_responses_equal_those_from_the_store(tmp_path):
             assert await api.get("kv/?recurse") == stored
             assert await api.get("kv/?keys") == [each["Key"] for each in stored]
             response = await api.request("GET", f"kv/{key}")
-            assert json.loads(response.body or "[]") == [e for e in stored if e["Key"] == key]
+            found = json_of(response) if response.status == 200 else []
+            assert found == [e for e in stored if e["Key"] == key]
 
 
 def test_values_that_orjson_rejects_are_serialized():
