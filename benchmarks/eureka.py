@@ -38,6 +38,26 @@ def cpu_s(server: Server) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def record_of(app: str, address: str, status: str, dirty_ms: int) -> dict[str, Any]:
+    """Returns the record that a Spring application registers."""
+    return {
+        "instanceId": address,
+        "hostName": address,
+        "app": app,
+        "ipAddr": address,
+        "status": status,
+        "port": {"$": 8080, "@enabled": "true"},
+        "dataCenterInfo": {"@class": MY_OWN, "name": "MyOwn"},
+        "metadata": {"management.port": "8080", "zone": "a"},
+        "homePageUrl": f"http://{address}:8080/",
+        "statusPageUrl": f"http://{address}:8080/actuator/info",
+        "healthCheckUrl": f"http://{address}:8080/actuator/health",
+        "vipAddress": app.lower(),
+        "secureVipAddress": app.lower(),
+        "lastDirtyTimestamp": dirty_ms,
+    }
+
+
 class Connection:
     """An HTTP connection that is either persistent or reopened for each request."""
 
@@ -100,22 +120,7 @@ class Client:
 
     async def register(self) -> None:
         self._dirty_ms = int(time.time() * 1000)
-        record: dict[str, Any] = {
-            "instanceId": self._address,
-            "hostName": self._address,
-            "app": self._app,
-            "ipAddr": self._address,
-            "status": self._status,
-            "port": {"$": 8080, "@enabled": "true"},
-            "dataCenterInfo": {"@class": MY_OWN, "name": "MyOwn"},
-            "metadata": {"management.port": "8080", "zone": "a"},
-            "homePageUrl": f"http://{self._address}:8080/",
-            "statusPageUrl": f"http://{self._address}:8080/actuator/info",
-            "healthCheckUrl": f"http://{self._address}:8080/actuator/health",
-            "vipAddress": self._app.lower(),
-            "secureVipAddress": self._app.lower(),
-            "lastDirtyTimestamp": self._dirty_ms,
-        }
+        record = record_of(self._app, self._address, self._status, self._dirty_ms)
         body = json.dumps({"instance": record}).encode()
         await self._request(self._writes, "POST", f"apps/{self._app}", body)
 

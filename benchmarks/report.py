@@ -3,9 +3,9 @@
     python -m benchmarks.report FILE…               # prints the Markdown
     python -m benchmarks.report FILE… --docs docs/reference/performance.md --readme README.md
 
-The files are results of `benchmarks.discovery`, `benchmarks.etcd_tool` or the load generator. A row
-in a later file replaces the same row in an earlier one. In a page, each table replaces the text
-between its markers, and tables for which no file was given are left alone.
+The files are results of `benchmarks.discovery`, `benchmarks.etcd_tool`, `benchmarks.requests` or
+the load generator. A row in a later file replaces the same row in an earlier one. In a page, each
+table replaces the text between its markers, and tables for which no file was given are left alone.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any
 
 from benchmarks.comparison.results import Document
 from benchmarks.comparison.tables import describe_host, headline, peer_tables, table, wrapped
+from benchmarks.requests import ranking
 from benchmarks.rows import Row, target_of
 from benchmarks.running import Result
 from benchmarks.stats import Interval, median_interval, ratios
@@ -156,17 +157,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--docs", type=Path, help="page in which to replace the marked tables")
     parser.add_argument("--readme", type=Path, help="page in which to replace the headline table")
     options = parser.parse_args(arguments)
-    comparisons, generated = [], []
+    comparisons, requests, generated = [], [], []
     for path in options.results:
         try:
             fields = json.loads(path.read_bytes())
             if "plan" in fields:
                 generated.append(fields)
+            elif fields["suite"] in ranking.SUITES:
+                requests.append(Document.from_json(fields))
             else:
                 comparisons.append(Document.from_json(fields))
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise SystemExit(f"{path} is not a benchmark's result file: {error!r}") from None
     blocks = peer_tables(comparisons)
+    if requests:
+        blocks["requests"] = ranking.markdown(requests)
     if generated:
         blocks["results"] = markdown(generated)
     if not blocks:

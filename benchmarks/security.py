@@ -12,12 +12,13 @@ from kvstore.pb import auth_pb2, rpc_pb2
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Cluster
 
-__all__ = ("Security",)
+__all__ = ("CREDENTIALS", "Security")
 
 _AUTH: Final = "/etcdserverpb.Auth/"
 _ROOT: Final = "root"
 _NAME: Final = "bench"
 """The name of the benchmark's user and role. Each user's password is its name."""
+CREDENTIALS: Final = f"{_NAME}:{_NAME}"
 _ALLOWED: Final = ((b"?", b""), (b"bench/", b"bench0"))
 """The key that is read to obtain the revision, and the key range of the load."""
 
@@ -35,7 +36,7 @@ class Security:
         allowed: Sequence[tuple[bytes, bytes]] = _ALLOWED,
     ) -> None:
         self.users = users
-        self.credentials = f"{_NAME}:{_NAME}"
+        self.credentials = CREDENTIALS
         self._allowed = allowed
         self.authority = ""
         """The path of the CA certificate, or empty without TLS."""
@@ -90,13 +91,21 @@ class Security:
                 )
                 granted = rpc_pb2.AuthRoleGrantPermissionRequest(name=_NAME, perm=permission)
                 call(_AUTH + "RoleGrantPermission", granted.SerializeToString())
+        self.enable(port)
+
+    def enable(self, port: int) -> None:
+        with Caller(port, self.settings()) as call:
             call(_AUTH + "AuthEnable", b"")
 
-    def log_in(self, port: int) -> str:
-        """Returns the benchmark user's token, or "" without authentication. Raises CallError."""
+    def disable(self, port: int) -> None:
+        with Caller(port, self.settings(self.log_in(port, _ROOT))) as call:
+            call(_AUTH + "AuthDisable", b"")
+
+    def log_in(self, port: int, user: str = _NAME) -> str:
+        """Returns the user's token, or "" without authentication. Raises CallError."""
         if not self.users:
             return ""
-        request = rpc_pb2.AuthenticateRequest(name=_NAME, password=_NAME)
+        request = rpc_pb2.AuthenticateRequest(name=user, password=user)
         with Caller(port, self.settings()) as call:
             response = call(_AUTH + "Authenticate", request.SerializeToString())
         return str(rpc_pb2.AuthenticateResponse.FromString(response).token)

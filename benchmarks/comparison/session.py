@@ -115,7 +115,7 @@ def _line(result: Result, name: str, peers: Sequence[str]) -> str:
     parts = [f"{value:9,.0f}/s" if result.unit == "/s" else f"{value:8.1f} ms"]
     parts.append(f"server CPU {result.median(name, 'cpu_us'):7.1f} us/op")
     if p99 := result.median(name, "p99_ms"):
-        parts.append(f"p99 {p99:5.1f} ms")
+        parts.append(f"{'p99' if result.unit == '/s' else 'longest wait'} {p99:5.1f} ms")
     if size := result.median(name, "response_bytes"):
         parts.append(f"{size:,.0f} B")
     parts += [

@@ -19,15 +19,14 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.sides import FLAGS
 from benchmarks.stats import ratios
-from benchmarks.zookeeper.workloads import WORKLOADS, InvalidRunError, Load, fill
+from benchmarks.zookeeper.workloads import JVM, WORKLOADS, Load, fill
 from tests.support import builds
 from tests.support.real_zookeeper import four_letter_command, real_zookeeper
 from tests.support.servers import free_ports, make_cluster
 
-_JVM = ("-Xmx1000m",)
-"""The heap limit that zkServer.sh sets. The compiler and the collector keep their defaults."""
 _RAMP_UP_S = 0.3
 _OUR_WARMUP_S = 1.0
 _IDLE_CORES = 0.3
@@ -161,7 +160,7 @@ def main() -> None:
         parser.error(str(error))
     with (
         tempfile.TemporaryDirectory() as directory,
-        real_zookeeper(Path(directory), 3, jvm_options=_JVM) as ensemble,
+        real_zookeeper(Path(directory), 3, jvm_options=JVM) as ensemble,
         _members(Path(directory)) as ours,
     ):
         theirs = Servers("ZooKeeper", ensemble.ports, [each.pid for each in ensemble.processes])

@@ -13,8 +13,12 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 
+from benchmarks.comparison.processes import InvalidRunError
 from tests.support import zookeeper_frames as zk
 
+JVM = ("-Xmx1000m",)
+"""The heap limit that zkServer.sh sets. The compiler and the collector keep their defaults."""
+CREATOR_ACL = ((zk.ALL, "auth", ""),)
 VALUE = bytes(100)
 HOT_NODES = 1_000
 CONNECTIONS = 9
@@ -28,10 +32,6 @@ _OK = bytes(4)
 _run_numbers = itertools.count()
 
 Handler = Callable[[list[bytes]], int]
-
-
-class InvalidRunError(Exception):
-    """A server failed a request, broke a guarantee or stopped responding."""
 
 
 class Session:
@@ -53,9 +53,9 @@ class Session:
         frames, self._rest = zk.split(self._rest + received)
         return frames
 
-    def call(self, *requests: bytes) -> list[bytes]:
+    def call(self, *requests: bytes, xid: int = 1) -> list[bytes]:
         """Sends the requests and returns their replies, which must be successful."""
-        self.send(b"".join(map(zk.frame, requests)))
+        self.send(b"".join(zk.frame(request, xid) for request in requests))
         replies: list[bytes] = []
         while len(replies) < len(requests):
             replies += self.receive()
@@ -79,8 +79,10 @@ def _check(replies: list[bytes]) -> None:
 class Load(ExitStack):
     """The sessions of one run, spread evenly over the servers."""
 
-    def __init__(self, ports: Sequence[int]) -> None:
+    def __init__(self, ports: Sequence[int], credentials: str = "") -> None:
         super().__init__()
+        self._credentials = credentials
+        self.acl = CREATOR_ACL if credentials else zk.OPEN_ACL
         self._ports = itertools.cycle(ports)
         self._poll = self.enter_context(select.epoll())
         self._handlers: dict[int, tuple[Session, Handler]] = {}
@@ -88,12 +90,14 @@ class Load(ExitStack):
     def session(self) -> Session:
         """Opens a session whose server has applied all earlier writes."""
         session = self.enter_context(closing(Session(next(self._ports))))
+        if self._credentials:
+            session.call(zk.add_auth(self._credentials), xid=zk.AUTH_XID)
         session.call(zk.sync("/"))
         return session
 
     def new_node(self) -> str:
         path = f"/run-{next(_run_numbers)}"
-        self.session().call(zk.create(path))
+        self.session().call(zk.create(path, acl=self.acl))
         return path
 
     def handle(self, session: Session, handler: Handler) -> None:
@@ -110,24 +114,30 @@ class Load(ExitStack):
         return completed
 
 
-def _path(number: int) -> str:
+def path_of(number: int) -> str:
     return f"/data-{number // HOT_NODES}/node-{number}"
 
 
-def fill(port: int, nodes: int) -> None:
-    """Creates at least `nodes` nodes, a thousand per parent."""
+def fill(port: int, nodes: int, existing: int = 0) -> None:
+    """Grows the tree to at least `nodes` nodes, a thousand per parent."""
     with closing(Session(port)) as session:
-        for first in range(0, nodes, HOT_NODES):
+        for first in range(existing, nodes, HOT_NODES):
             parent = f"/data-{first // HOT_NODES}"
-            creates = [zk.create(_path(first + n), VALUE) for n in range(HOT_NODES)]
+            creates = [zk.create(path_of(first + n), VALUE) for n in range(HOT_NODES)]
             batches = [zk.multi(creates[n : n + _BATCH]) for n in range(0, HOT_NODES, _BATCH)]
             *_, listing = session.call(zk.create(parent), *batches, zk.get_children(parent))
             if (found := zk.Reply(listing).integer()) != HOT_NODES:
                 raise InvalidRunError(f"{parent} has {found} children, expected {HOT_NODES}")
 
 
-def _pipeline(load: Load, requests: Sequence[bytes], expected: bytes = b"") -> None:
-    """Keeps PIPELINE requests in flight per connection. Reply bodies start with `expected`."""
+def pipeline(
+    load: Load,
+    requests: Sequence[bytes],
+    expected: bytes = b"",
+    connections: int = CONNECTIONS,
+    depth: int = PIPELINE,
+) -> None:
+    """Keeps `depth` requests in flight per connection. Reply bodies start with `expected`."""
     frames = [zk.frame(request) for request in requests]
     start = _OK + expected
 
@@ -140,24 +150,24 @@ def _pipeline(load: Load, requests: Sequence[bytes], expected: bytes = b"") -> N
             return len(replies)
 
         load.handle(session, handler)
-        session.send(b"".join(itertools.islice(upcoming, PIPELINE)))
+        session.send(b"".join(itertools.islice(upcoming, depth)))
 
-    for number, session in enumerate([load.session() for _ in range(CONNECTIONS)]):
-        offset = number * len(frames) // CONNECTIONS
+    for number, session in enumerate([load.session() for _ in range(connections)]):
+        offset = number * len(frames) // connections
         begin(session, itertools.cycle(frames[offset:] + frames[:offset]))
 
 
 def get(load: Load) -> None:
-    requests = [zk.get_data(_path(n)) for n in range(HOT_NODES)]
-    _pipeline(load, requests, len(VALUE).to_bytes(4) + VALUE)
+    requests = [zk.get_data(path_of(n)) for n in range(HOT_NODES)]
+    pipeline(load, requests, len(VALUE).to_bytes(4) + VALUE)
 
 
 def set_(load: Load) -> None:
-    _pipeline(load, [zk.set_data(_path(n), VALUE) for n in range(HOT_NODES)])
+    pipeline(load, [zk.set_data(path_of(n), VALUE) for n in range(HOT_NODES)])
 
 
 def create(load: Load) -> None:
-    _pipeline(load, [zk.create(f"{load.new_node()}/n-", VALUE, zk.SEQUENTIAL)])
+    pipeline(load, [zk.create(f"{load.new_node()}/n-", VALUE, zk.SEQUENTIAL)])
 
 
 def lock(load: Load) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.comparison.results import Document
 from benchmarks.consul_requests import ROWS
+from benchmarks.requests.__main__ import APIS
 from tests.support.builds import ROOT
 from tests.support.tools import require
 
@@ -45,6 +46,17 @@ def test_consul_requests(tmp_path: Path) -> None:
         require(program)
     rows = measured("consul_requests", tmp_path, "--instances=200", "--acl=on")
     assert rows == {row.name: {"source", "consul"} for row in ROWS}
+
+
+@pytest.mark.parametrize(
+    ("api", "programs"),
+    [("etcd", ["etcd", "wrk"]), ("zookeeper", ["java"]), ("eureka", ["wrk"]), ("native", ["wrk"])],
+)
+def test_requests(api: str, programs: list[str], tmp_path: Path) -> None:
+    for program in programs:
+        require(program)
+    rows = measured("requests", tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
+    assert rows == dict.fromkeys(APIS[api], {"source"} | {api} & {"etcd", "zookeeper"})
 
 
 def test_etcd_tool(tmp_path: Path) -> None:

@@ -67,6 +67,10 @@ def delete(path: str, version: int = -1) -> bytes:
     return _INT.pack(2) + _text(path) + _INT.pack(version)
 
 
+def exists(path: str, *, watch: bool = False) -> bytes:
+    return _INT.pack(3) + _text(path) + bytes([watch])
+
+
 def get_data(path: str, *, watch: bool = False) -> bytes:
     return _INT.pack(4) + _text(path) + bytes([watch])
 

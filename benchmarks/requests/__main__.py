@@ -1,0 +1,78 @@
+"""Measures the common requests of every API, and prints the worst rows first.
+
+Consul's, etcd's and ZooKeeper's requests are compared with those servers, and the others with
+themselves at the smallest size. docs/reference/performance.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import sys
+
+from benchmarks import consul_requests
+from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.discovery.contenders import CONSUL
+from benchmarks.requests import etcd, ranking, registry, zookeeper
+from benchmarks.sides import version_of
+
+APIS = {
+    "consul": [row.name for row in consul_requests.ROWS],
+    "etcd": list(etcd.ROWS),
+    "zookeeper": list(zookeeper.ROWS),
+    "eureka": list(registry.EUREKA_ROWS),
+    "native": list(registry.NATIVE_ROWS),
+}
+
+
+def _consul(session: Session) -> None:
+    if not session.alone:
+        session.document.versions["consul"] = ".".join(map(str, version_of(CONSUL.banner())))
+    for size, auth in itertools.product(session.options.sizes, session.options.auth):
+        consul_requests._measure(session, size, auth == "on")
+
+
+def run(session: Session) -> None:
+    for rows, measure in (
+        (APIS["consul"], _consul),
+        (etcd.ROWS, etcd.run),
+        (zookeeper.ROWS, zookeeper.run),
+        (registry.ROWS, registry.run),
+    ):
+        if any(name in rows for name in session.rows):
+            measure(session)
+    for build in session.builds:
+        print(f"\n{build}, worst first:")
+        for name, baseline, *cells in ranking.lines([session.document], build):
+            print(f"{name:26}{baseline:21}", *(f"{cell:>12}" for cell in cells))
+
+
+def _size(text: str) -> int:
+    if not text.isdecimal() or int(text) % 1000 or not int(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive multiple of 1000")
+    return int(text)
+
+
+def _options() -> argparse.Namespace:
+    parser = parser_of("requests", __doc__, list(itertools.chain(*APIS.values())), seconds=1)
+    add = parser.add_argument
+    add(
+        "--api", choices=APIS, nargs="+", default=list(APIS),
+        help="APIs to measure; native is DNS and the APIs of the registry and the web UI",
+    )  # fmt: skip
+    add(
+        "--sizes", type=_size, nargs="+", default=(5000, 50_000), metavar="SIZE",
+        help="numbers of instances, keys or nodes (default: 5000 50000)",
+    )  # fmt: skip
+    add("--auth", choices=("off", "on"), nargs="+", default=("off", "on"), help="authentication")
+    add("--follower", action="store_true", help="send to a follower, not the leader")
+    add("--warmup", type=float, default=5, help="seconds of JVM warm-up per row (default: 5)")
+    options = parser.parse_args()
+    options.only = [name for api in options.api for name in APIS[api] if name in options.only]
+    if not options.only:
+        parser.error(f"--only selects no row of --api {' '.join(options.api)}; omit one of them")
+    return options
+
+
+if __name__ == "__main__":
+    sys.exit(main("requests", _options(), run))
