@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore.extensions.eureka.formats import OutputFormat
-from kvstore.extensions.eureka.model import service_of, to_eureka
+from kvstore.extensions.eureka.model import service_of
 from kvstore.extensions.eureka.registry_view import (
     EMPTY,
     Application,
@@ -37,6 +37,8 @@ THROTTLE_MAX_S: Final = 1.0
 rebuild waits at most one second, and not at all after a second without work."""
 CACHED_LISTS_MAX: Final = 4
 """Maximum number of lists that are kept although they are too large for the shared cache."""
+COUNT_UPDATES_MAX: Final = 1_000
+"""Maximum number of users whose status counts are kept, and of updates to those per snapshot."""
 
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""
@@ -84,6 +86,8 @@ class ListCache:
         self._throttle = Throttle()
         self._lock = asyncio.Lock()
         self._state = EMPTY
+        self._counts: dict[UserPermissions | None, Counter[str]] = {}
+        """The snapshot's instances that each user may read, counted by status."""
         self._responses = catalog.responses
         self._cache: CacheSection[Body] = catalog.responses.section("eureka")
         self._oversized: dict[tuple[str, ListVariant], Body] = {}
@@ -114,10 +118,23 @@ class ListCache:
         if not self._is_as_of(change_count):
             await self._throttle.rest()
             with self._throttle:
-                self._state = await self._tracker.snapshot(self._throttle)
+                self._advance(await self._tracker.snapshot(self._throttle))
             self._responses.invalidate(_SNAPSHOT)
             self._oversized.clear()
         return self._state
+
+    def _advance(self, state: RegistrySnapshot) -> None:
+        """Replaces the snapshot, and updates the status counts."""
+        if len(self._counts) * len(state.modified) > COUNT_UPDATES_MAX:
+            self._counts.clear()
+        for permissions, counts in self._counts.items():
+            for key in state.modified:
+                if may_read(permissions, key[0]):
+                    if before := self._state.applications.get(key):
+                        counts.subtract(before.statuses)
+                    if after := state.applications.get(key):
+                        counts.update(after.statuses)
+        self._state = state
 
     async def all_applications(self, variant: ListVariant) -> ListBody:
         """Returns all applications."""
@@ -157,19 +174,45 @@ class ListCache:
             self._oversized[key] = body
 
     async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
-        state = self._state
-        readable = []
-        counts: Counter[str] = Counter()
-        for application in state.applications.values():
-            if may_read(variant.permissions, application.service):
-                readable.append(application)
-                counts.update(application.statuses)
-            if self._throttle.expired:
-                await self._throttle.yield_to_loop()
-        version = str(state.revision) if is_delta else "1"
-        parts = _changed(state, readable, variant.permissions) if is_delta else _all(readable)
-        envelope = variant.output_format.applications(version, _statuses(counts))
+        permissions = variant.permissions
+        parts: Iterable[Part]
+        if is_delta:
+            version, parts = str(self._state.revision), await self._changed(permissions)
+        else:
+            readable = [each async for each in self._readable(permissions)]
+            version, parts = "1", ((each.name, each.instances.values()) for each in readable)
+        statuses = _statuses(await self._count(permissions))
+        envelope = variant.output_format.applications(version, statuses)
         return await self._assemble(variant.output_format, parts, envelope)
+
+    async def _readable(self, permissions: UserPermissions | None) -> AsyncIterator[Application]:
+        async for application in self._throttle.over(self._state.applications.values()):
+            if may_read(permissions, application.service):
+                yield application
+
+    async def _count(self, permissions: UserPermissions | None) -> Counter[str]:
+        counts = self._counts.get(permissions)
+        if counts is None:
+            counts = Counter()
+            async for application in self._readable(permissions):
+                counts.update(application.statuses)
+            if len(self._counts) < COUNT_UPDATES_MAX:
+                self._counts[permissions] = counts
+        return counts
+
+    async def _changed(self, permissions: UserPermissions | None) -> Iterable[Part]:
+        """Returns the entries of a delta. If the change log is incomplete, includes every current
+        instance."""
+        state = self._state
+        changed: dict[str, list[ListedInstance | InstanceChange]] = {}
+        if not state.is_complete:
+            async for application in self._readable(permissions):
+                changed.setdefault(application.name, []).extend(application.instances.values())
+        async for change in self._throttle.over(state.changes):
+            service = change.listed.entry.name.of
+            if (change.removed or state.is_complete) and may_read(permissions, service):
+                changed.setdefault(change.listed.app, []).append(change)
+        return changed.items()
 
     async def application(self, name: str, variant: ListVariant) -> ListBody | None:
         """Returns all instances of an application, or None if there are none.
@@ -194,14 +237,14 @@ class ListCache:
         self, service: ServiceName, name: str, variant: ListVariant
     ) -> Body:
         """Returns b"" if the service has no valid instance."""
-        state = await self.newest()
-        found = [each for each in state.applications.values() if each.service == service]
-        if not found:
-            return b""
-        # Names that differ only in characters invalid in a DNS label map to the same service.
-        display_name = found[0].name if len(found) == 1 else name.upper()
-        instances = [listed for each in found for listed in each.instances.values()]
+        await self.newest()
         async with self._lock:
+            instances = self._tracker.find(service)
+            if not instances:
+                return b""
+            # Names that differ only in characters invalid in a DNS label map to the same service.
+            names = {listed.app for listed in instances}
+            display_name = names.pop() if len(names) == 1 else name.upper()
             with self._throttle:
                 envelope = variant.output_format.application_envelope
                 body = await self._assemble(
@@ -210,27 +253,14 @@ class ListCache:
                 return await self._encode(body, variant)
 
     async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
-        found: list[Part] = []
+        found: dict[str, list[ListedInstance]] = {}
         counts: Counter[str] = Counter()
-        for each in self._state.applications.values():
-            if may_read(variant.permissions, each.service):
-                serving = await self._serving(each, vip.lower(), secure=secure)
-                if serving:
-                    found.append((each.name, serving))
-                    counts.update(listed.status for listed in serving)
+        async for listed in self._throttle.over(self._tracker.find((secure, vip.lower()))):
+            if may_read(variant.permissions, listed.entry.name.of):
+                found.setdefault(listed.app, []).append(listed)
+                counts[listed.status] += 1
         envelope = variant.output_format.applications("-1", _statuses(counts))
-        return await self._assemble(variant.output_format, found, envelope)
-
-    async def _serving(
-        self, application: Application, vip: str, *, secure: bool
-    ) -> list[ListedInstance]:
-        found = []
-        for listed in application.instances.values():
-            if vip in _vips(listed)[secure]:
-                found.append(listed)
-            if self._throttle.expired:
-                await self._throttle.yield_to_loop()
-        return found
+        return await self._assemble(variant.output_format, found.items(), envelope)
 
     async def _assemble(
         self, output_format: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
@@ -266,40 +296,6 @@ def _statuses(counts: Counter[str]) -> str:
     """Formats the instance counts by status (`apps__hashcode`), which clients compare with their
     own."""
     return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()) if count)
-
-
-def _all(applications: Iterable[Application]) -> Iterable[Part]:
-    return [(each.name, each.instances.values()) for each in applications]
-
-
-def _changed(
-    snapshot: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
-) -> Iterable[Part]:
-    """Returns the entries of a delta. If the change log is incomplete, includes every current
-    instance."""
-    changed: dict[str, list[ListedInstance | InstanceChange]] = {}
-    if not snapshot.is_complete:
-        for application in readable:
-            changed.setdefault(application.name, []).extend(application.instances.values())
-    for change in snapshot.changes:
-        if (change.removed or snapshot.is_complete) and may_read(
-            permissions, change.listed.entry.name.of
-        ):
-            changed.setdefault(change.listed.app, []).append(change)
-    return changed.items()
-
-
-def _vips(listed: ListedInstance) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns an instance's VIP addresses and secure VIP addresses. Each field is a comma-separated
-    list."""
-    if listed.vips is None:
-        record = to_eureka(listed.entry.valid_instance)
-        plain, secure = (
-            frozenset(each.strip() for each in record[name].lower().split(","))
-            for name in ("vipAddress", "secureVipAddress")
-        )
-        listed.vips = plain, secure
-    return listed.vips
 
 
 # ---- throttling ----------------------------------------------------------------------------------
@@ -344,6 +340,13 @@ class Throttle(TimeSlice):
         self.__exit__()
         await super().yield_to_loop()
         self.__enter__()
+
+    async def over(self, items: Iterable[T]) -> AsyncIterator[T]:
+        """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
+        for item in items:
+            yield item
+            if self.expired:
+                await self.yield_to_loop()
 
     async def in_thread(self, work: Callable[[], T]) -> T:
         """Runs `work` in a thread and counts its CPU time."""

@@ -189,6 +189,17 @@ def app_of(instance: Instance) -> str:
     return instance.service.upper()
 
 
+def vips_of(instance: Instance) -> set[tuple[bool, str]]:
+    """Returns whether each of an instance's VIP addresses is secure, and its lowercase name."""
+    raw, names = _raw_extra(instance), ("vipAddress", "secureVipAddress")
+    stored = _read({name: raw[name] for name in names if name in raw}, strict=False) if raw else {}
+    return {
+        (name != "vipAddress", each.strip())
+        for name in names
+        for each in stored.get(name, instance.service).lower().split(",")
+    }
+
+
 def dirty_ms(instance: Instance) -> int:
     """Returns the client's `lastDirtyTimestamp`, or otherwise the registration time."""
     raw = _raw_extra(instance).get("lastDirtyTimestamp")

@@ -15,13 +15,13 @@ the server's, they all refetch the full list at the same time. To avoid that:
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.extensions.eureka.formats import OutputFormat
-from kvstore.extensions.eureka.model import app_of, to_eureka
+from kvstore.extensions.eureka.model import app_of, to_eureka, vips_of
 from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.instances import Instance, eureka_status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
@@ -45,7 +45,7 @@ def _status(instance: Instance, rule: StandbyRule | None) -> str:
 class ListedInstance:
     """An instance as it appears in lists. Its serialized form is cached."""
 
-    __slots__ = ("_serialized", "app", "entry", "status", "vips")
+    __slots__ = ("_serialized", "app", "entry", "status")
 
     def __init__(
         self, entry: CatalogEntry, instance: Instance, rule: StandbyRule | None = None
@@ -53,8 +53,6 @@ class ListedInstance:
         self.entry = entry
         self.app = app_of(instance)
         self.status = _status(instance, rule)
-        self.vips: tuple[frozenset[str], frozenset[str]] | None = None
-        """The instance's VIP addresses and secure VIP addresses, computed on first use."""
         self._serialized: dict[OutputFormat, bytes] = {}
 
     def text(self, output_format: OutputFormat) -> bytes:
@@ -65,6 +63,9 @@ class ListedInstance:
                 {**to_eureka(self.entry.valid_instance), "status": self.status}
             )
         return text
+
+    def index_keys(self) -> list[IndexKey]:
+        return [self.entry.name.of, *vips_of(self.entry.valid_instance)]
 
 
 class InstanceChange:
@@ -118,6 +119,8 @@ class Application:
 
 
 _Key = tuple[ServiceName, str]
+IndexKey = ServiceName | tuple[bool, str]
+"""A service, or a VIP address as in `vips_of`."""
 
 
 class RegistrySnapshot(NamedTuple):
@@ -133,6 +136,8 @@ class RegistrySnapshot(NamedTuple):
     """When the snapshot must be rebuilt to expire old changes, even if nothing else changes."""
     change_count: int
     """The tracker's change counter when the snapshot was taken."""
+    modified: Collection[_Key] = ()
+    """The applications that differ from the previous snapshot."""
 
 
 EMPTY: Final = RegistrySnapshot(
@@ -153,6 +158,9 @@ class ChangeTracker:
         """Instances to process, with the last entry of those that were removed. A client that fails
         over from another member may hold an instance that this member never listed."""
         self._listed: dict[InstanceName, ListedInstance] = {}
+        self._index: dict[IndexKey, dict[InstanceName, ListedInstance]] = {}
+        self._unscanned: list[ServiceName] = []
+        """Services whose instances a rebuild has yet to add to `_pending`."""
         self._rules: dict[ServiceName, StandbyRule] = {}
         """The standby rules of the services that have instances on standby."""
         self._touched: set[ServiceName] = set()
@@ -160,7 +168,7 @@ class ChangeTracker:
         self._applications: dict[_Key, Application] = {}
         self._unpublished: set[_Key] = set()
         """Applications not yet published in a snapshot, which may still be modified."""
-        self._changes: dict[tuple[InstanceName, str], InstanceChange] = {}
+        self._changes: OrderedDict[tuple[InstanceName, str], InstanceChange] = OrderedDict()
         self._complete_since = 0.0
         """The change log is complete from this time on."""
         self._subscription = catalog.subscribe(self._on_catalog_change)
@@ -168,6 +176,10 @@ class ChangeTracker:
     def close(self) -> None:
         """Unsubscribes from the catalog."""
         self._subscription.close()
+
+    def find(self, key: IndexKey) -> list[ListedInstance]:
+        """Returns the instances of a service or VIP address, as of the last snapshot or later."""
+        return list(self._index.get(key, {}).values())
 
     def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         if deltas is None:
@@ -189,11 +201,14 @@ class ChangeTracker:
         """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
         resumes the work."""
         now = self._clock()
-        while self._needs_rebuild or self._pending or self._touched:
+        while self._needs_rebuild or self._unscanned or self._pending or self._touched:
             if self._needs_rebuild:
                 self._needs_rebuild = False
                 self._complete_since = now
-                self._pending = dict.fromkeys([*self._listed, *self._all_names()])
+                known = (service for service, _ in self._applications)
+                self._unscanned = list(dict.fromkeys([*known, *self._catalog.services]))
+            if self._unscanned:
+                self._queue(self._unscanned.pop())
             while self._pending:
                 self._process(*self._pending.popitem(), now)
                 if time_slice.expired:
@@ -203,7 +218,7 @@ class ChangeTracker:
                 if time_slice.expired:
                     await time_slice.yield_to_loop()
         self._prune(now)
-        self._unpublished.clear()
+        modified, self._unpublished = self._unpublished, set()
         is_complete = now - self._complete_since >= WINDOW_S
         never_expires = is_complete and not self._changes
         return RegistrySnapshot(
@@ -213,6 +228,7 @@ class ChangeTracker:
             is_complete,
             float("inf") if never_expires else now + WINDOW_S / 4,
             self.change_count,
+            modified,
         )
 
     def _update_rule(self, service: ServiceName) -> None:
@@ -220,16 +236,17 @@ class ChangeTracker:
         found = self._catalog.services.get(service)
         rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
         if rule != self._rules.pop(service, StandbyRule()):
-            for entry in found.entries.values() if found is not None else ():
-                self._pending.setdefault(entry.name, None)
+            self._queue(service)
         if any(rule):
             self._rules[service] = rule
 
-    def _all_names(self) -> Iterable[InstanceName]:
-        for of, service in self._catalog.services.items():
-            if of.namespace == DEFAULT_NAMESPACE:
-                for entry in service.entries.values():
-                    yield entry.name
+    def _queue(self, service: ServiceName) -> None:
+        """Queues a service's listed and current instances."""
+        found = self._catalog.services.get(service)
+        if service.namespace == DEFAULT_NAMESPACE:
+            current = [entry.name for entry in found.entries.values()] if found else []
+            for name in (*self._index.get(service, ()), *current):
+                self._pending.setdefault(name, None)
 
     def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
         """Updates the listed state of an instance from the catalog."""
@@ -242,6 +259,7 @@ class ChangeTracker:
             return
         instance = entry.instance if entry is not None else None
         after = None if entry is None or instance is None else ListedInstance(entry, instance, rule)
+        self._reindex(name, before, after)
         if before is not None and (after is None or after.app != before.app):
             del self._listed[name]
             self._application(before).remove(name)
@@ -254,6 +272,18 @@ class ChangeTracker:
             self._record(
                 InstanceChange(ListedInstance(removed, removed.instance), now, removed=True)
             )
+
+    def _reindex(
+        self, name: InstanceName, before: ListedInstance | None, after: ListedInstance | None
+    ) -> None:
+        if before is not None:
+            for key in before.index_keys():
+                del self._index[key][name]
+                if not self._index[key]:
+                    del self._index[key]
+        if after is not None:
+            for key in after.index_keys():
+                self._index.setdefault(key, {})[name] = after
 
     def _application(self, listed: ListedInstance) -> Application:
         """Returns a mutable version of the instance's application (copy on write)."""
@@ -269,19 +299,14 @@ class ChangeTracker:
         key = change.listed.entry.name, change.listed.app
         self._changes.pop(key, None)
         self._changes[key] = change
+        if len(self._changes) > CHANGES_MAX:
+            dropped = self._changes.popitem(last=False)[1]
+            self._complete_since = max(self._complete_since, dropped.at)
 
     def _prune(self, now: float) -> None:
-        """Drops expired and excess changes, and empty applications."""
-        too_many = len(self._changes) - CHANGES_MAX
-        old = []
-        for number, (key, change) in enumerate(self._changes.items()):
-            if number < too_many:
-                self._complete_since = change.at
-            elif change.at >= now - WINDOW_S:
-                break
-            old.append(key)
-        for key in old:
-            del self._changes[key]
+        """Drops expired changes and empty applications."""
+        while self._changes and next(iter(self._changes.values())).at < now - WINDOW_S:
+            self._changes.popitem(last=False)
         for application in self._unpublished:
             if not self._applications[application].instances:
                 del self._applications[application]

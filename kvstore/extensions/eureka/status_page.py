@@ -45,7 +45,9 @@ class StatusPage:
         """GET /"""
         state = await self._lists.newest()
         readable = [
-            each for each in state.applications.values() if may_read(req.permissions, each.service)
+            each
+            async for each in time_sliced(state.applications.values())
+            if may_read(req.permissions, each.service)
         ]
         parts = [*self._head(req), "<table><tr><th>Application<th>Instances"]
         async for application in time_sliced(sorted(readable, key=lambda each: each.name)):

@@ -7,6 +7,7 @@ import asyncio
 import gc
 import json
 import random
+from collections import Counter
 from time import thread_time
 from typing import Any, cast
 
@@ -26,6 +27,8 @@ from kvstore.registry.catalog import (
     Subscription,
 )
 from kvstore.registry.response_cache import ResponseCache
+from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.time_limits import within_s
 from tests.unit.extensions.eureka.eureka import ClientCache
 from tests.unit.store.node.on_loop import on_loop
@@ -230,3 +233,26 @@ async def test_large_list_does_not_block_event_loop() -> None:
     gc.enable()
     assert turns > 20
     assert longest_s < within_s(0.005)
+
+
+@on_loop
+async def test_counts_and_vips_follow_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.extensions.eureka.lists.THROTTLE_FACTOR", 0)
+    rng, fake = random.Random(0), FakeCatalog()
+    lists, prefix = fake.start(), b"/kvstore/services/default/"
+    user = ListVariant(JSON, False, UserPermissions(KeyRanges([(prefix, prefix + b"app2")])))
+    for _ in range(150):
+        changed = instance(rng.randrange(3), rng.randrange(2), rng.choice((Status.UP, Status.DOWN)))
+        if fake.entry(changed.name) and rng.random() < 0.5:
+            fake.delete(changed.name)
+        else:
+            vips = rng.choice(("x, Shared", "x"))
+            fake.put(changed._replace(extra={"eureka": {"vipAddress": vips}}))
+        if rng.random() < 0.2:
+            fake.notify_reload()
+        readable = [i for s in fake.services.values() for i in s.instances() if i.service != "app2"]
+        counts = sorted(Counter(each.status for each in readable).items())
+        delta = json.loads((await lists.delta(user)).data)["applications"]
+        assert delta["apps__hashcode"] == "".join(f"{status}_{n}_" for status, n in counts)
+        shared = (await lists.at_address("shared", user, secure=False)).data
+        assert shared.count(b"instanceId") == sum("Shared" in str(each.extra) for each in readable)
