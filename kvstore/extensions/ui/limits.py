@@ -34,6 +34,8 @@ HISTORY_MAX: Final = 10_000
 """Default and maximum number of history events per response."""
 CACHE_IDLE_S: Final = 60.0
 """How long the service list stays cached after its last use."""
+LISTS_MAX: Final = 32
+"""Number of users for whom a sorted service list is kept current."""
 REMOVED_MAX: Final = 10_000
 """Number of removed services remembered for clients that resume a stream."""
 

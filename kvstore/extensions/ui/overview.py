@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from typing import Any, Final
 
 from aiohttp import web
@@ -12,7 +13,7 @@ from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
 from kvstore.extensions.ui.write_access import WriteAccess
 from kvstore.frontends.http.context import ServerContext
 from kvstore.pb.names import alarm_name
-from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import Node
 
 _CLEARED_BY: Final = {
@@ -70,18 +71,15 @@ class OverviewHandlers(HandlerGroup):
 
     async def overview(self, req: ApiRequest) -> web.StreamResponse:
         """Returns everything that the web UI needs for its first render."""
-        rows = await self._service_list.rows()
-        permissions = self._authenticator.permissions()
-        if permissions is not None:
-            rows = [each for each in rows if may_read(permissions, each.name)]
+        rows = await self._service_list.rows(self._authenticator.permissions)
         principal = PRINCIPAL.get()
         return respond(
             {
                 "cluster": cluster_status(self._node),
                 "services": {
                     "total": len(rows),
-                    "unhealthy": sum(each.health != HEALTHY for each in rows),
-                    "failing": sum(each.health == FAILING for each in rows),
+                    "unhealthy": bisect_left(rows, HEALTHY, key=lambda each: each.health),
+                    "failing": bisect_right(rows, FAILING, key=lambda each: each.health),
                     "instances": sum(each.instances for each in rows),
                 },
                 "revision": self._service_list.revision,

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from bisect import bisect_left, insort
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
@@ -22,6 +23,7 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import ROUTABLE, Status
 from kvstore.model.names import ServiceName
 from kvstore.model.routability import routable
+from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import (
     Catalog,
     CatalogEntry,
@@ -29,6 +31,7 @@ from kvstore.registry.catalog import (
     SelfPreservationRecord,
     Subscription,
 )
+from kvstore.store.node.users import UserPermissions
 
 FAILING, IMPAIRED, HEALTHY = range(3)
 """Health levels: no instance is routable, some instances have problems, or there are no
@@ -77,7 +80,8 @@ class ServiceList:
         self._catalog = catalog
         self._rows: dict[ServiceName, ServiceRow] = {}
         """Rows by service, with the most recently changed last."""
-        self._order: list[ServiceRow] | None = None
+        self._lists: dict[UserPermissions | None, list[ServiceRow]] = {}
+        """The sorted rows that each recent user may read."""
         self._self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
         self._dirty: set[ServiceName] | None = None
         """Services whose rows must be refreshed. None means all."""
@@ -96,12 +100,25 @@ class ServiceList:
         """The revision that the rows reflect."""
         return self._revision
 
-    async def rows(self) -> Sequence[ServiceRow]:
-        """Returns the current rows, least healthy first. Callers must not modify the list."""
+    async def rows(
+        self, get_permissions: Callable[[], UserPermissions | None] = lambda: None
+    ) -> Sequence[ServiceRow]:
+        """Returns the current rows that a user may read, least healthy first. Callers must not
+        modify the list, or use it after they have yielded to the event loop."""
         await self._sync()
-        if self._order is None:
-            self._order = sorted(self._rows.values())
-        return self._order
+        async with self._lock:
+            permissions = get_permissions()
+            rows = self._lists.pop(permissions, None)
+            if rows is None:
+                rows = []
+                async for row in time_sliced(self._rows.values()):
+                    if may_read(permissions, row.name):
+                        insort(rows, row)
+            self._lists[permissions] = rows
+            if len(self._lists) > limits.LISTS_MAX:
+                del self._lists[next(iter(self._lists))]
+        latest = get_permissions()
+        return rows if latest is permissions else [r for r in rows if may_read(latest, r.name)]
 
     async def row(self, name: ServiceName) -> ServiceRow | None:
         """Returns the current row of one service."""
@@ -127,7 +144,7 @@ class ServiceList:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
             self._idle_timer = None
-        self._rows, self._order, self._dirty = {}, None, None
+        self._rows, self._lists, self._dirty = {}, {}, None
 
     # ---- refreshing ------------------------------------------------------------------------
 
@@ -183,17 +200,26 @@ class ServiceList:
         """Refreshes one service's row, which may then be newer than the others."""
         revision, service = self._catalog.revision, self._catalog.service(name)
         if service is None:
-            if self._rows.pop(name, None) is not None:
-                self._order = None
+            if name in self._rows:
+                self._replace(name, None)
                 self._record_removal(revision, name)
             return
         entries = list(service.entries.values())
         row = await _build_row(name, entries, self._self_preservation.get(name), revision)
         before = self._rows.get(name)
         if before is None or before.text != row.text:
-            self._rows.pop(name, None)
+            self._replace(name, row)
+
+    def _replace(self, name: ServiceName, row: ServiceRow | None) -> None:
+        before = self._rows.pop(name, None)
+        if row is not None:
             self._rows[name] = row
-            self._order = None
+        for permissions, rows in self._lists.items():
+            if may_read(permissions, name):
+                if before is not None:
+                    del rows[bisect_left(rows, before)]
+                if row is not None:
+                    insort(rows, row)
 
     def _record_removal(self, revision: int, name: ServiceName) -> None:
         self._removed.append((revision, name))

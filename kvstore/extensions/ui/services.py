@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import islice
 from typing import Any
 
 from aiohttp import web
@@ -16,7 +16,6 @@ from kvstore.extensions.ui.service_list import ServiceList, ServiceRow
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.fast_path import offer
 from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.authorization import may_read
 from kvstore.registry.cached_lookups import CachedLookups
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import no_instance
@@ -39,21 +38,18 @@ class ServiceHandlers(HandlerGroup):
         namespace, after = req.text("namespace"), req.text("after")
         if namespace:
             await self._registry.require_known_namespace(namespace)
-        rows = await self._service_list.rows()
+        matches = await self._service_list.rows(self._authenticator.permissions)
         revision = self._service_list.revision
-        permissions = self._authenticator.permissions()
-        matches = rows
         if namespace:
             matches = [line for line in matches if line.name.namespace == namespace]
-        if permissions is not None:
-            matches = [line for line in matches if may_read(permissions, line.name)]
         words = set(req.text("filter").lower().split())
         if len(words) > limits.FILTER_WORDS_MAX:
             reject(f"filter has {len(words)} words; the maximum is {limits.FILTER_WORDS_MAX}")
         for word in words:
             matches = [line for line in matches if word in line.words]
         limit = req.number("limit")
-        page = list(islice((line for line in matches if line.cursor > after), limit + 1))
+        first = bisect_right(matches, after, key=lambda line: line.cursor)
+        page = matches[first : first + limit + 1]
         next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
         self._offer_at(req, revision)
         return _list_response(revision, len(matches), page[:limit], next_cursor)

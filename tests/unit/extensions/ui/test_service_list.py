@@ -13,6 +13,8 @@ from kvstore.frontends.http import time_slicing
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, CatalogEntry
+from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.patches
@@ -103,4 +105,21 @@ async def test_cursors_sort_like_rows(catalog: FakeCatalog) -> None:
     service_list = ServiceList(cast("Catalog", catalog))
     cursors = [each.cursor for each in await service_list.rows()]
     assert cursors == sorted(cursors)
+    service_list.close()
+
+
+@on_loop
+async def test_user_list_follows_changes_and_revocation(catalog: FakeCatalog) -> None:
+    prefix = b"/kvstore/services/default/"
+    user = UserPermissions(KeyRanges([(prefix, prefix + b"s2")]))
+    service_list = ServiceList(cast("Catalog", catalog))
+    assert await service_list.rows(iter((user, UserPermissions())).__next__) == []
+    added = ServiceName("default", "a")
+    for name in (added, NAMES[1], NAMES[3]):
+        catalog.put(name, "2")
+    del catalog.services[NAMES[0]]
+    catalog.callback(None)
+    rows = await service_list.rows(lambda: user)
+    assert [each.name for each in rows] == [added, NAMES[1]]
+    assert rows == (await service_list.rows())[:2]
     service_list.close()
