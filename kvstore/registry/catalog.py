@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -121,6 +122,15 @@ class Catalog:
         """Returns a service, or None if it has no instances."""
         return self._content.services.get(name)
 
+    def service_names(self, namespace: str, prefix: str = "") -> list[ServiceName]:
+        """Returns the sorted names that have a prefix, in one namespace or in all for ""."""
+        found: list[ServiceName] = []
+        for each in [namespace] if namespace else sorted(self._content.by_namespace):
+            listed = self._content.by_namespace.get(each, [])
+            first, end = ServiceName(each, prefix), ServiceName(each, prefix + "\x7f")
+            found += listed[bisect_left(listed, first) : bisect_left(listed, end)]
+        return found
+
     def revision_of(self, name: InstanceName) -> int:
         """Returns the revision of an instance's last change, or 0 if it does not exist."""
         entry = self.entry(name)
@@ -162,9 +172,7 @@ class Catalog:
 
     def knows_namespace(self, namespace: str) -> bool:
         """Returns whether the namespace is declared or contains a service."""
-        return self.has_namespace(namespace) or any(
-            name.namespace == namespace for name in self._content.services
-        )
+        return self.has_namespace(namespace) or namespace in self._content.by_namespace
 
     def has_settings(self, name: ServiceName) -> bool:
         """Returns whether a service has valid settings of its own."""
@@ -390,6 +398,7 @@ class _Content:
         self.floor = 0
         """No service without instances has changed after this revision."""
         self.services: dict[ServiceName, Service] = {}
+        self.by_namespace: dict[str, list[ServiceName]] = {}
         self.count = 0
         self.by_lease: dict[int, CatalogEntry] = {}
         """Entries by lease. If several keys share a lease, the most recently written one."""
@@ -451,6 +460,8 @@ class _Content:
             if kv is None:
                 return None
             service = self.services[of] = Service(of, self.floor)
+            insort(self.by_namespace.setdefault(of.namespace, []), of)
+        service.summary = None
         before = service.entries.get(name.id)
         if kv is None:
             if before is None:
@@ -470,7 +481,10 @@ class _Content:
         self._index(before, after)
         service.revision = max(service.revision, revision)
         if not service.entries:
-            del self.services[of]
+            listed = self.by_namespace[of.namespace]
+            del self.services[of], listed[bisect_left(listed, of)]
+            if not listed:
+                del self.by_namespace[of.namespace]
             self.floor = max(self.floor, revision)
         return Delta(revision, before, after, removal_reason if kv is None else None)
 

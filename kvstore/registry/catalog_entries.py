@@ -146,7 +146,7 @@ class CatalogEntry:
 class Service:
     """A service in the catalog. Readers must not modify it."""
 
-    __slots__ = ("entries", "name", "revision")
+    __slots__ = ("entries", "name", "revision", "summary")
 
     def __init__(self, name: ServiceName, revision: int = 0) -> None:
         self.name = name
@@ -154,6 +154,8 @@ class Service:
         """The revision of the service's last change."""
         self.entries: dict[str, CatalogEntry] = {}
         """Entries by instance ID."""
+        self.summary: Any = None
+        """The row that `lookups.summarize` has cached since the last write."""
 
     def instances(self) -> Iterator[Instance]:
         """Yields the valid instances."""

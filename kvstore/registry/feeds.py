@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from kvstore.errors import STOPPED
@@ -62,6 +63,7 @@ class Batch:
 
     __slots__ = (
         "encoded",
+        "encoding",
         "entries",
         "events",
         "first",
@@ -88,6 +90,7 @@ class Batch:
         self.entries = entries or ()
         self.encoded: bytes | None = None
         """The batch's protobuf encoding, cached by the front end for all subscribers."""
+        self.encoding = asyncio.Lock()
 
 
 class Progress(NamedTuple):
@@ -225,9 +228,8 @@ class Feed:
         self._wake_again = False
         self._snapshot: Batch | None = None
         self._selected: dict[ServiceName, dict[str, CatalogEntry]] = {}
-        """The selected entries of each service, tracked only if the selection is not `is_plain`."""
+        """The selected entries of each changed service, if the selection is not `is_plain`."""
         self._standby = StandbyTracker(catalog, selection)
-        self._reload_selected()
         service = scope if isinstance(scope, ServiceName) else None
         self._subscription: Subscription = catalog.subscribe(self._on_catalog_change, service)
 
@@ -278,7 +280,8 @@ class Feed:
         if self._needs_snapshot:
             self._needs_snapshot = False
             self._pending.clear()
-            self._reload_selected()
+            self._selected.clear()
+            self._standby.clear()
             for subscriber in self.subscribers:
                 subscriber.needs_snapshot = True
                 subscriber.resumed = None
@@ -388,18 +391,12 @@ class Feed:
 
     # ---- selections that depend on the whole service -------------------------------------
 
-    def _reload_selected(self) -> None:
-        self._selected.clear()
-        self._standby.clear()
-        if self.selection.is_plain:
-            return
-        for name, service in self._catalog.services.items():
-            if self.covers(name):
-                self._selected[name] = self._choose(service.entries.values())
-
-    def _choose(self, entries: Iterable[CatalogEntry]) -> dict[str, CatalogEntry]:
-        filter_snapshot, _ = chosen_entries(entries, self.selection)
-        return {entry.name.id: entry for entry in filter_snapshot}
+    def _choose(self, name: ServiceName, undone: Sequence[Delta] = ()) -> dict[str, CatalogEntry]:
+        """Returns a service's selected entries as they were before the changes in `undone`."""
+        earlier = {delta.name: delta.before for delta in reversed(undone)}
+        entries = [entry for entry in self._catalog.entries(name) if entry.name not in earlier]
+        entries += [entry for entry in earlier.values() if entry is not None]
+        return {entry.name.id: entry for entry in chosen_entries(entries, self.selection)[0]}
 
     def _diff_events(self, deltas: Sequence[Delta]) -> list[FeedEvent]:
         """Returns events by comparing each changed service's selected instances before and
@@ -409,8 +406,8 @@ class Feed:
             touched.setdefault(delta.name.of, []).append(delta)
         events: list[FeedEvent] = []
         for name, service_deltas in touched.items():
-            before = self._selected.pop(name, {})
-            after = self._choose(self._catalog.entries(name))
+            before = self._selected.pop(name, None) or self._choose(name, service_deltas)
+            after = self._choose(name)
             if after:
                 self._selected[name] = after
             changed = {delta.name.id for delta in service_deltas}
@@ -437,27 +434,26 @@ class Feed:
         if isinstance(self.scope, ServiceName):
             entries = catalog.entries(self.scope)
         else:
-            for name, service in catalog.services.items():
-                if self.covers(name):
-                    entries += service.entries.values()
+            for name in catalog.service_names("" if self.scope == ALL_NAMESPACES else self.scope):
+                entries += catalog.entries(name)
         return Batch(0, catalog.revision, self.self_preservation(), (), entries)
 
     async def filter_snapshot(self, snapshot: Batch) -> Batch:
         """Applies the selection to a snapshot. Subscribers that start at the same revision share
         the result."""
         await read_entries(snapshot.entries)
-        shared = self._snapshot
-        if shared is not None and shared.revision == snapshot.revision:
-            return shared
-        by_service: dict[ServiceName, list[CatalogEntry]] = {}
-        for entry in snapshot.entries:
-            by_service.setdefault(entry.name.of, []).append(entry)
-        filter_snapshot: list[CatalogEntry] = []
-        for name in sorted(by_service):
-            filter_snapshot += chosen_entries(by_service[name], self.selection)[0]
-        self._snapshot = Batch(
-            0, snapshot.revision, snapshot.self_preservation, (), filter_snapshot
-        )
+        selected: list[CatalogEntry] = []
+        work = 0
+        for _, group in groupby(snapshot.entries, lambda entry: entry.name.of):
+            if self._snapshot is not None and self._snapshot.revision == snapshot.revision:
+                return self._snapshot
+            entries = list(group)
+            selected += chosen_entries(entries, self.selection)[0]
+            work += len(entries)
+            if work >= limits.READING_SLICE_INSTANCES and entries[-1] is not snapshot.entries[-1]:
+                work = 0
+                await asyncio.sleep(0)
+        self._snapshot = Batch(0, snapshot.revision, snapshot.self_preservation, (), selected)
         return self._snapshot
 
     def progress(self) -> Progress:

@@ -1,7 +1,7 @@
 """Catalog queries: the instances of a service, and the list of services.
 
 A service can have 10,000 instances, and parsing one takes 10 to 30 µs. Entries are immutable, so a
-query captures them atomically and then parses them in time slices.
+lookup captures them atomically and then parses them in time slices.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvstore.model.names import ServiceName, service_prefix
@@ -33,7 +34,8 @@ class LookupResult(NamedTuple):
     """Which of the healthy entries receive no traffic."""
 
 
-class Summary(NamedTuple):
+@dataclass
+class Summary:
     """A service's row in the service list."""
 
     name: ServiceName
@@ -47,6 +49,8 @@ class Summary(NamedTuple):
     tags: list[str]
     versions: list[str]
     self_preservation: SelfPreservationRecord | None
+    encoded: bytes = b""
+    """The protobuf encoding, cached by the gRPC front end."""
 
 
 async def read_entries(entries: Iterable[CatalogEntry]) -> None:
@@ -95,25 +99,29 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
 async def summarize(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
     """Returns summaries of the matching services, sorted by name."""
     await catalog.wait_ready()
-    found = [
-        (service, list(service.entries.values()), catalog.self_preservation.get(name))
-        for name, service in sorted(catalog.services.items())
-        if namespace in ("", name.namespace) and name.service.startswith(prefix)
-    ]
-    summaries = []
-    for service, entries, self_preservation in found:
-        await read_entries(entries)
-        summaries.append(_summary(service, entries, self_preservation))
+    summaries: list[Summary] = []
+    work = 0
+    for name in catalog.service_names(namespace, prefix):
+        service = catalog.service(name)
+        if service is None:
+            continue
+        summary: Summary | None = service.summary
+        if summary is None or summary.self_preservation is not catalog.self_preservation.get(name):
+            await read_entries(catalog.entries(name))
+            summary = service.summary = _summary(service, catalog.self_preservation.get(name))
+            work += len(service.entries)
+        summaries.append(summary)
+        if work >= READING_SLICE_INSTANCES or len(summaries) % READING_SLICE_INSTANCES == 0:
+            work = 0
+            await asyncio.sleep(0)
     return summaries
 
 
-def _summary(
-    service: Service, entries: list[CatalogEntry], self_preservation: SelfPreservationRecord | None
-) -> Summary:
-    found = [entry.instance for entry in entries if entry.instance is not None]
+def _summary(service: Service, self_preservation: SelfPreservationRecord | None) -> Summary:
+    found = list(service.instances())
     return Summary(
         service.name,
-        max((entry.revision for entry in entries), default=0),
+        max((entry.revision for entry in service.entries.values()), default=0),
         len(found),
         len(routable([each for each in found if each.routable])),
         sum(each.stale for each in found),

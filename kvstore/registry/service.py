@@ -552,7 +552,7 @@ class RegistryService:
         if namespace == DEFAULT_NAMESPACE:
             raise ValidationError(f"namespace {namespace!r} cannot be deleted")
         await self._writer.catch_up()
-        inside = sorted(name for name in self.catalog.services if name.namespace == namespace)
+        inside = self.catalog.service_names(namespace)
         if inside:
             raise EtcdError(
                 Code.FAILED_PRECONDITION,

@@ -131,4 +131,4 @@ class AuthorizedCatalog:
             namespace_key(namespace), b""
         ):
             return True
-        return any(name.namespace == namespace and self.may_read(name) for name in catalog.services)
+        return any(map(self.may_read, catalog.service_names(namespace)))

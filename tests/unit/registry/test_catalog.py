@@ -367,3 +367,22 @@ async def test_new_member_is_not_ready_until_caught_up(
         await registry.catalog.wait_ready()
         assert joined.joined
         assert registry.catalog.instances == 1
+
+
+@on_leaping_loop
+async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        catalog, node = registry.catalog, registry.node
+        for name in (b"team/pay", b"default/paz", b"default/payment", b"default/pa"):
+            await put(node, b"/kvstore/services/%b/one" % name, VALUE)
+        before = await summarize(catalog, "", "pay")
+        assert [each.name for each in before] == [PAYMENT, ServiceName("team", "pay")]
+        rewritten = await put(node, ONE, VALUE)
+        after = await summarize(catalog, "", "pay")
+        assert after[0].revision == rewritten
+        assert after[1] is before[1]
+        assert catalog.knows_namespace("team")
+        await deregister(node, InstanceName("team", "pay", "one"))
+        assert not catalog.knows_namespace("team")
+        assert catalog.service_names("", "pay") == [PAYMENT]

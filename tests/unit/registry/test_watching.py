@@ -349,3 +349,21 @@ async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
         for subscriber in (plain, whole):
             assert events(await batch(subscriber)) == [("deregistered", "payment-1", True)]
         await until(lambda: service.catalog.revision > revision)
+
+
+@on_leaping_loop
+async def test_sliced_snapshot_is_shared_and_later_changes_are_diffed(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        service = single(cluster)
+        count = limits.READING_SLICE_INSTANCES + 10
+        names = [InstanceName("default", f"s{n // 2:03}", f"i{n % 2}") for n in range(count)]
+        value = b'{"address":"10.0.0.1","port":80}'
+        await asyncio.gather(*(put(service.node, instance_key(n), value) for n in names[::-1]))
+        selection = Selection(prefer_zone="a", only_preferred=True)
+        subscribers = [await service.watching.subscribe("default", selection) for _ in range(2)]
+        first, second = await asyncio.gather(*map(batch, subscribers))
+        assert first is second
+        assert [entry.name for entry in first.entries] == names
+        await put(service.node, instance_key(names[0]), value.replace(b"}", b',"zone":"a"}'))
+        changes = events(await batch(subscribers[0]))
+        assert [change[1:] for change in changes] == [("i0", False), ("i1", True)]

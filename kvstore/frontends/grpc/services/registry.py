@@ -221,11 +221,10 @@ class RegistryApi(GrpcService):
             undo=request.undo,
             wait_s=request.wait.timeout_ms / 1000,
         )
-        await messages.encode_entries(done.entries)
         body = pb.DrainResponse(
             header=self.header(), acknowledged=messages.acknowledged_message(done.acknowledged)
         )
-        return serialize(body) + messages.encoded_instances(2, done.entries)
+        return serialize(body) + await messages.encode_entries(done.entries)
 
     # ---- queries ---------------------------------------------------------------------------
 
@@ -243,20 +242,19 @@ class RegistryApi(GrpcService):
     async def list_services(self, request: pb.ListServicesRequest, call: Call) -> bytes:
         """Returns a summary of each service."""
         registry, namespace, prefix = self._registry, request.namespace, request.prefix
-        if namespace:
-            await registry.require_known_namespace(namespace)
+        await registry.require_known_namespace(namespace or DEFAULT_NAMESPACE)
+        header = self.header()  # no summary is older than this
 
         async def build() -> tuple[bytes, int]:
             summaries = await registry.services(namespace, prefix)
-            rows = [messages.summary_message(each) for each in summaries]
-            data = serialize(pb.ListServicesResponse(services=rows))
+            data = await messages.in_slices(messages.encoded_summaries, summaries)
             return data, len(data)
 
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
         invalid_keys = registry.invalid_keys(namespace)
         readable_keys = registry.node.users.readable(call.principal, invalid_keys)
         rest = pb.ListServicesResponse(
-            header=self.header(),
+            header=header,
             strays=messages.invalid_entry_messages(
                 {key: invalid_keys[key] for key in readable_keys}
             ),
@@ -339,13 +337,13 @@ class RegistryApi(GrpcService):
                     yield self._progress(update)
                     continue
                 if update.encoded is None:
-                    await messages.encode_entries(update.entries)
-                    update.encoded = self._batch(update)
+                    async with update.encoding:
+                        update.encoded = update.encoded or await self._batch(update)
                 yield update.encoded
         finally:
             subscriber.close()
 
-    def _batch(self, batch: Batch) -> bytes:
+    async def _batch(self, batch: Batch) -> bytes:
         response = pb.WatchResponse(
             header=self.header(batch.revision),
             is_snapshot=batch.is_snapshot,
@@ -353,7 +351,7 @@ class RegistryApi(GrpcService):
             guard=messages.self_preservation_message(batch.self_preservation),
         )
         events = b"".join(messages.event_field(4, event) for event in batch.events)
-        return serialize(response) + messages.encoded_instances(3, batch.entries) + events
+        return serialize(response) + await messages.encode_entries(batch.entries, 3) + events
 
     def _progress(self, progress: Progress) -> bytes:
         return serialize(
@@ -433,14 +431,13 @@ class RegistryApi(GrpcService):
 
 async def _serialize_lookup(result: LookupResult) -> bytes:
     """Returns a GetInstancesResponse without its header."""
-    await messages.encode_entries(result.entries)
     body = pb.GetInstancesResponse(
         service_revision=result.service_revision,
         guard=messages.self_preservation_message(result.self_preservation),
         strays=messages.invalid_entry_messages(result.invalid_keys),
         fell_back=result.fell_back,
     )
-    return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)
+    return serialize(body) + await messages.encode_entries(result.entries, 2, result.standby)
 
 
 def _service(message: Any) -> ServiceName:
@@ -511,10 +508,6 @@ async def _add_state(history: History, request: Any, response: Any) -> None:
         if request.name.id not in ("", past_instance.name.id):
             continue
         if past_instance.instance is None:
-            response.unknown.add(
-                namespace=past_instance.name.namespace,
-                service=past_instance.name.service,
-                id=past_instance.name.id,
-            )
+            response.unknown.add(**past_instance.name._asdict())
         else:
             messages.fill_instance(response.instances.add(), past_instance.instance)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.frontends.grpc.encoding import length_delimited, serialize
@@ -257,17 +257,21 @@ def _encoded_instance(entry: CatalogEntry) -> bytes:
     return entry.encoded
 
 
-async def encode_entries(entries: Sequence[CatalogEntry]) -> None:
-    """Encodes and caches instances, yielding to the event loop between batches. Each instance takes
-    about 25 µs."""
-    remaining = limits.READING_SLICE_INSTANCES
-    for entry in entries:
-        if entry.encoded is None:
-            _encoded_instance(entry)
-            remaining -= 1
-            if not remaining:
-                remaining = limits.READING_SLICE_INSTANCES
-                await asyncio.sleep(0)
+async def in_slices(encode: Callable[[Any], bytes], items: Sequence[Any]) -> bytes:
+    """Encodes a repeated field, yielding to the event loop between slices of its items."""
+    size = limits.READING_SLICE_INSTANCES
+    parts = [encode(items[:size])]
+    for first in range(size, len(items), size):
+        await asyncio.sleep(0)
+        parts.append(encode(items[first : first + size]))
+    return b"".join(parts)
+
+
+async def encode_entries(
+    entries: Sequence[CatalogEntry], field: int = 2, standby: StandbyRule | None = None
+) -> bytes:
+    """Like `encoded_instances`, in slices. An instance that is not cached takes about 25 µs."""
+    return await in_slices(lambda some: encoded_instances(field, some, standby), entries)
 
 
 def encoded_instances(
@@ -360,6 +364,13 @@ def summary_message(summary: Summary) -> Any:
         service_revision=summary.revision,
         guard=self_preservation_message(summary.self_preservation),
     )
+
+
+def encoded_summaries(summaries: Sequence[Summary]) -> bytes:
+    """Encodes the services of a ListServicesResponse."""
+    for each in summaries:
+        each.encoded = each.encoded or length_delimited(2, serialize(summary_message(each)))
+    return b"".join([each.encoded for each in summaries])
 
 
 def acknowledged_message(acknowledged: AckResult | None) -> Any:

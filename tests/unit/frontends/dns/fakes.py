@@ -115,6 +115,9 @@ class FakeCatalog:
     def has_namespace(self, namespace: str) -> bool:
         return namespace in self.namespaces
 
+    def service_names(self, namespace: str) -> list[ServiceName]:
+        return sorted(name for name in self.services if name.namespace == namespace)
+
     def knows_namespace(self, namespace: str) -> bool:
         return namespace in self.namespaces or any(
             name.namespace == namespace for name in self.services
