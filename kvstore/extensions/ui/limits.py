@@ -35,7 +35,7 @@ HISTORY_MAX: Final = 10_000
 CACHE_IDLE_S: Final = 60.0
 """How long the service list stays cached after its last use."""
 LISTS_MAX: Final = 32
-"""Number of users for whom a sorted service list is kept current."""
+"""Maximum number of per-user service lists that are kept current."""
 REMOVED_MAX: Final = 10_000
 """Number of removed services remembered for clients that resume a stream."""
 
