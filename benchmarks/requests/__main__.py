@@ -66,7 +66,7 @@ def _options() -> argparse.Namespace:
     )  # fmt: skip
     add("--auth", choices=("off", "on"), nargs="+", default=("off", "on"), help="authentication")
     add("--follower", action="store_true", help="send to a follower, not the leader")
-    add("--warmup", type=float, default=5, help="seconds of JVM warm-up per row (default: 5)")
+    add("--warmup", type=float, default=30, help="longest JVM warm-up per run (default: 30 s)")
     options = parser.parse_args()
     options.only = [name for api in options.api for name in APIS[api] if name in options.only]
     if not options.only:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 from benchmarks.comparison.results import Run
 from benchmarks.comparison.session import Session
@@ -21,6 +23,20 @@ _HOT = [path_of(number) for number in range(HOT_NODES)]
 _WIDE = "/wide"
 """A node with a tenth as many children as the tree has other nodes."""
 _RAMP_UP_S = 0.1
+_WARMUP_STEP_S = 0.5
+_WARM_CORES = 0.15
+"""The JVMs are warm when their compilers together use less of a core than this."""
+
+
+def _compiler_s(pids: Sequence[int]) -> float:
+    """Returns the CPU time of the JVMs' compiler threads."""
+    ticks = 0
+    for path in (each for pid in pids for each in Path(f"/proc/{pid}/task").iterdir()):
+        with suppress(OSError):  # the thread has exited
+            name, _, fields = (path / "stat").read_text().rpartition(")")
+            if "Compiler" in name:
+                ticks += sum(map(int, fields.split()[11:13]))
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 class Tree(Target):
@@ -36,7 +52,6 @@ class Tree(Target):
         self.pids = pids
         self._ports, self._members, self._warmup_s = ports, members, warmup_s
         self._credentials = ""
-        self._warm: set[object] = set()
         self._call(zk.create(_WIDE))
 
     def load(self) -> Load:
@@ -73,8 +88,12 @@ class Tree(Target):
     def rate(self, seconds: int, workload: Callable[[Load], None]) -> Run:
         with self.load() as load:
             workload(load)
-            load.run(_RAMP_UP_S + (0 if workload in self._warm else self._warmup_s))
-            self._warm.add(workload)
+            load.run(_RAMP_UP_S)
+            for _ in range(round(self._warmup_s / _WARMUP_STEP_S)):
+                before = _compiler_s(self.pids)
+                load.run(_WARMUP_STEP_S)
+                if 0 <= _compiler_s(self.pids) - before < _WARM_CORES * _WARMUP_STEP_S:
+                    break
             return counted(self, lambda: load.run(seconds))
 
 
