@@ -8,9 +8,9 @@ transaction changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import repeat
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
@@ -19,7 +19,6 @@ from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     PutRequest,
-    RequestOp,
     TxnRequest,
 )
 from kvstore.store.statemachine.jobs import Job
@@ -51,21 +50,24 @@ class TxnPath(NamedTuple):
     """The branch that a transaction takes, and the paths of its nested transactions."""
 
     succeeded: bool
-    ops: Sequence[RequestOp]
-    nested: list[TxnPath]
-    """One path for each nested transaction in `ops`, in order."""
+    ops: Sequence[tuple[str | None, Any]]
+    """The field name and request of each operation, or its path if it is a transaction. They are
+    extracted once, because protobuf allocates a wrapper on each access."""
 
 
-class _SliceBudget:
-    """An operation budget per slice. Nested transactions can have tens of thousands of
-    operations."""
+class _TxnContext:
+    """What must be validated on a path, and an operation budget per slice. Nested transactions can
+    have tens of thousands of operations."""
 
-    __slots__ = ("_left",)
+    __slots__ = ("_left", "puts", "revisions")
 
     def __init__(self) -> None:
         self._left = SLICE_OPERATIONS
+        self.puts: list[PutRequest] = []
+        self.revisions: list[int] = []
+        """The revisions that ranges specify."""
 
-    def full(self) -> bool:
+    def must_yield(self) -> bool:
         """Counts one operation and returns whether it is time to yield."""
         self._left -= 1
         if self._left:
@@ -77,7 +79,7 @@ class _SliceBudget:
 def choose_path(
     reader: RangeReader,
     request: TxnRequest,
-    budget: _SliceBudget,
+    context: _TxnContext,
     compare_result: bool | None = None,
 ) -> Job[TxnPath]:
     """Evaluates all compares on the path against the state of `reader`.
@@ -86,21 +88,29 @@ def choose_path(
     """
     succeeded = compare_result is not False
     for compare in request.compare if compare_result is None else ():
-        if budget.full():
+        if context.must_yield():
             yield
         holds = yield from _holds(reader, compare)
         if not holds:
             succeeded = False
             break
-    ops = request.success if succeeded else request.failure
-    nested = []
-    for op in ops:
-        if budget.full():
+    branch = request.success if succeeded else request.failure
+    ops: list[tuple[str | None, Any]] = []
+    # Indexing is faster, because protobuf ends an iteration by raising IndexError.
+    for position in range(len(branch)):
+        if context.must_yield():
             yield
-        if op.WhichOneof("request") == "request_txn":
-            path = yield from choose_path(reader, op.request_txn, budget)
-            nested.append(path)
-    return TxnPath(succeeded, ops, nested)
+        op = branch[position]
+        kind = op.WhichOneof("request")
+        body: Any = getattr(op, kind) if kind else None
+        if kind == "request_put":
+            context.puts.append(body)
+        elif kind == "request_txn":
+            body = yield from choose_path(reader, body, context)
+        elif kind == "request_range" and body.revision:
+            context.revisions.append(body.revision)
+        ops.append((kind, body))
+    return TxnPath(succeeded, ops)
 
 
 def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
@@ -169,24 +179,6 @@ def _compares(result: int, actual: _Operand, expected: _Operand) -> bool:
             return True
 
 
-def _ops_on(path: TxnPath) -> Iterator[RequestOp]:
-    """Yields every operation on a path, with nested transactions flattened."""
-    nested = iter(path.nested)
-    for op in path.ops:
-        if op.WhichOneof("request") == "request_txn":
-            yield from _ops_on(next(nested))
-        else:
-            yield op
-
-
-def _check_puts(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[None]:
-    for op in _ops_on(path):
-        if budget.full():
-            yield
-        if op.WhichOneof("request") == "request_put":
-            _check_put(pending, op.request_put)
-
-
 def _check_put(pending: PendingState, request: PutRequest) -> None:
     if (request.ignore_value or request.ignore_lease) and pending.newest(request.key) is None:
         raise errors.KEY_NOT_FOUND
@@ -194,18 +186,14 @@ def _check_put(pending: PendingState, request: PutRequest) -> None:
         raise errors.LEASE_NOT_FOUND
 
 
-def _check_ranges(reader: RangeReader, path: TxnPath, budget: _SliceBudget) -> Job[None]:
-    for op in _ops_on(path):
-        if budget.full():
-            yield
-        if op.WhichOneof("request") == "request_range":
-            revision = op.request_range.revision
-            if revision > reader.revision:
-                raise errors.FUTURE_REVISION
-            # As in etcd, a negative revision is checked too, although a standalone range treats it
-            # as the latest.
-            if revision and revision < reader.compact_revision:
-                raise errors.COMPACTED
+def _check_revisions(reader: RangeReader, revisions: list[int]) -> None:
+    for revision in revisions:
+        if revision > reader.revision:
+            raise errors.FUTURE_REVISION
+        # As in etcd, a negative revision is checked too, although a standalone range treats it as
+        # the latest.
+        if revision < reader.compact_revision:
+            raise errors.COMPACTED
 
 
 def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
@@ -253,47 +241,48 @@ def _write_txn(
     pending: PendingState, request: TxnRequest, compare_result: bool | None
 ) -> Job[bytes]:
     reader = pending.reader()
-    budget = _SliceBudget()
-    path = yield from choose_path(reader, request, budget, compare_result)
-    yield from _check_puts(pending, path, budget)
-    yield from _check_ranges(reader, path, budget)
-    return (yield from _execute(pending, path, budget))
+    context = _TxnContext()
+    path = yield from choose_path(reader, request, context, compare_result)
+    for request_put in context.puts:
+        if context.must_yield():
+            yield
+        _check_put(pending, request_put)
+    _check_revisions(reader, context.revisions)
+    return (yield from _execute(pending, path, context))
 
 
 def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
     """Executes a read-only transaction and returns its TxnResponse without the header."""
-    budget = _SliceBudget()
-    path = yield from choose_path(reader, request, budget)
-    yield from _check_ranges(reader, path, budget)
+    context = _TxnContext()
+    path = yield from choose_path(reader, request, context)
+    _check_revisions(reader, context.revisions)
     parts = [_SUCCEEDED if path.succeeded else b""]
-    for op in path.ops:
-        assert op.WhichOneof("request") == "request_range", "write in a read-only transaction"
-        result = yield from reader.range(op.request_range)
+    for kind, op in path.ops:
+        assert kind == "request_range", "write in a read-only transaction"
+        result = yield from reader.range(op)
         parts.append(_response(1, _nested_header(reader.revision) + result.body))
     return b"".join(parts)
 
 
-def _execute(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[bytes]:
+def _execute(pending: PendingState, path: TxnPath, context: _TxnContext) -> Job[bytes]:
     needs_response = pending.needs_response
     parts = [_SUCCEEDED if path.succeeded else b""]
-    nested = iter(path.nested)
-    for op in path.ops:
-        if budget.full():
+    for kind, op in path.ops:
+        if context.must_yield():
             yield
-        kind = op.WhichOneof("request")
         header = b""
         body = b""
         if kind == "request_range":
             if needs_response:
                 reader = pending.reader()
-                result = yield from reader.range(op.request_range)
+                result = yield from reader.range(op)
                 body = result.body
         elif kind == "request_put":
-            body = put(pending, op.request_put, pending.newest(op.request_put.key))
+            body = put(pending, op, pending.newest(op.key))
         elif kind == "request_delete_range":
-            body = yield from delete_range(pending, op.request_delete_range)
+            body = yield from delete_range(pending, op)
         elif kind == "request_txn":
-            body = yield from _execute(pending, next(nested), budget)
+            body = yield from _execute(pending, op, context)
             header = _EMPTY_HEADER
         if needs_response:
             header = header or _nested_header(pending.reading_revision)

@@ -350,8 +350,8 @@ def test_huge_transaction_takes_many_slices(bench: Bench) -> None:
     inner = [
         RequestOp(request_txn=TxnRequest(success=_many_puts(100, at))) for at in range(0, 4000, 100)
     ]
-    # Each operation is visited to choose the path, validated twice and then executed.
-    assert _steps(bench, TxnRequest(success=inner)) >= 4 * 4000 // 512
+    # Each operation is visited to choose the path, validated and then executed.
+    assert _steps(bench, TxnRequest(success=inner)) >= 3 * 4000 // 512
     assert bench.machine.revision == 2
     assert len(bench.pairs()) == 4000
 
