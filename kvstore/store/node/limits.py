@@ -29,9 +29,9 @@ this size (4,096 keys), a commit takes about 10 ms."""
 NOTICE_DELAY_S = 0.005
 """While writes are closer together than this, commit notices are piggybacked on the next append.
 The last notice is delayed by at most twice this interval."""
-FOLLOWER_ACTIVE_S = 1.0
-"""The period after a forwarded read during which a follower gets commit notices without
-delay."""
+FOLLOWER_ACTIVE_S = 0.05
+"""The period after a forwarded read during which a follower gets messages without delay. It is
+short, so that occasional reads, such as logins and health probes, do not slow down all writes."""
 
 DEFERRED_SEND_DELAY_S = 0.005
 DEFERRED_SEND_BYTES = 64 * 1024

@@ -94,6 +94,14 @@ def test_follower_with_readers_is_notified_immediately() -> None:
     assert len(harness.notified) <= before + 2
 
 
+def test_one_read_affects_only_the_next_few_notices() -> None:
+    harness = _Harness()
+    harness.notices.received([ForwardRead(FOLLOWER, LEADER, 1, [9])])
+    for index in range(1, 500):
+        harness.write(index)
+    assert 10 < len(harness.notified) < 100
+
+
 def test_follower_is_notified_immediately_until_its_own_write_is_committed() -> None:
     harness = _Harness()
     for index in range(1, 10):
