@@ -280,7 +280,7 @@ class Applier:
         return self.busy
 
     def _may_be_held(self) -> bool:
-        """Returns whether the batch is small and names all its keys, so that it applies quickly.
+        """Returns whether the batch is small and has no large ranges, so that it applies quickly.
 
         Membership entries are never held, and lease entries only if the lease belongs to an
         instance.
@@ -293,12 +293,18 @@ class Applier:
         for entry in entries:
             named = 1
             if entry.data[:1] != _PUT or entry.kind != EntryKind.NORMAL:
-                named = keys_named(entry)
+                named = keys_named(entry, self._is_cheap_read)
             changes += named
             if not named or changes > HELD_BATCH_ENTRIES:
                 return False
         self._held_entries += changes + size_bytes // HELD_ENTRY_BYTES
         return True
+
+    def _is_cheap_read(self, request_id: int, key: bytes, range_end: bytes) -> bool:
+        if request_id not in self._proposals.waiting:
+            return True  # Only the member that responds executes a transaction's reads.
+        with self.machine.peek() as view:
+            return view.is_small_range(key, range_end)
 
     def _commit(self, batch: ApplyBatch) -> None:
         """Commits the batch, in the background if it was restarted as a long batch."""
@@ -338,9 +344,9 @@ class Applier:
         """
         machine = self.machine
         few = len(self._queue) <= EARLY_RESPONSE_ENTRIES and len(self._proposals) > 0
-        if not few or self.flush_responses is None or machine.alarms or machine.auth.enabled:
+        if not few or self.flush_responses is None or machine.alarms:
             return
-        self._predictor.anchor(self.applied_index, machine.revision)
+        self._predictor.anchor(self.applied_index, machine.revision, machine.auth)
         if self._look_ahead():
             self.flush_responses()
 

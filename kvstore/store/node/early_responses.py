@@ -29,7 +29,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from kvstore.store.node.limits import MAX_PREDICTED_BYTES, MAX_PREDICTED_ENTRIES
-from kvstore.store.statemachine import ApplyResult, predict
+from kvstore.store.statemachine import ApplyResult, AuthState, predict
 from raft.types import Entry
 
 
@@ -44,7 +44,8 @@ class ResultPredictor:
         self.index = 0
         """The highest index up to which entries are applied, being applied or predicted."""
         self._revision = 0
-        """The revision after the entry at `index`."""
+        self._auth: AuthState | None = None
+        """The revision and the authentication state (see `predict`) after the entry at `index`."""
         self._expected: deque[tuple[int, int, int]] = deque()
         """The (index, revision, size in bytes) of each predicted entry that is not applied yet."""
         self._bytes = 0
@@ -59,14 +60,14 @@ class ResultPredictor:
         """Whether the limit on predicted entries has been reached."""
         return len(self._expected) >= MAX_PREDICTED_ENTRIES or self._bytes >= MAX_PREDICTED_BYTES
 
-    def anchor(self, index: int, revision: int) -> None:
+    def anchor(self, index: int, revision: int, auth: AuthState | None = None) -> None:
         """Records that the revision after entry `index` is certain to be `revision`.
 
         Does nothing if prediction has already advanced further.
         """
         if index > self.index:
             self.index = index
-            self._revision = revision
+            self._revision, self._auth = revision, auth
 
     def predict(self, entries: Iterable[Entry]) -> list[ApplyResult]:
         """Predicts the entries after `index`, up to the first one whose result is uncertain.
@@ -78,7 +79,7 @@ class ResultPredictor:
             if entry.index <= self.index:
                 continue
             assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
-            prediction = None if self.full else predict(entry, self._revision)
+            prediction = None if self.full else predict(entry, self._revision, self._auth)
             if prediction is None:
                 break
             self.index = entry.index

@@ -25,6 +25,10 @@ history."""
 SLICE_OPERATIONS = 512
 """The number of transaction operations evaluated or executed per slice (10 µs per put)."""
 
+SMALL_RANGE_KEYS = 16
+SMALL_RANGE_RECORDS = 128
+"""A held batch, which cannot yield, may read a range with fewer keys and scanned records."""
+
 STALE_RUN = 24
 """The number of superseded versions that a scan steps over before it seeks to the next key."""
 

@@ -6,26 +6,30 @@ succeeds in any state. Its response is just the next revision.
 
 A result is *certain* only if it follows from the entry and the preceding revision:
 
-- A put without a lease or ignore flags succeeds and uses one revision. Its response body is empty
-  unless it requests the previous value, which is not known yet.
+- A permitted put without a lease or ignore flags succeeds and uses one revision. Its response body
+  is empty unless it requests the previous value, which is not known yet.
 - Lease commands that delete nothing, compactions, member attributes and the cluster version use no
   revision and cannot make such a put fail. Their own responses are not predicted.
 
 Everything else (transactions, deletions, puts with a lease, alarms, membership changes) depends on
-the state, as do all entries after it. The same applies to commands that carry a principal or may
-enable authentication. The caller must ensure that no alarm is active and authentication is
-disabled.
+the state, as do all entries after it. The same applies to commands that change users or
+authentication, so the permissions of a put are known in advance. The caller must ensure that no
+alarm is active.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from kvstore.errors import EtcdError, detach
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.store.statemachine.auth.checks import check_put_key
+from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
+from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
 from raft.types import Entry, EntryKind
 
@@ -55,8 +59,11 @@ class Prediction(NamedTuple):
     """Whether the whole response is known: success at `revision`, with an empty body."""
 
 
-def predict(entry: Entry, revision: int) -> Prediction | None:
-    """Predicts the result of `entry` at `revision`. Returns None if it depends on the state."""
+def predict(entry: Entry, revision: int, auth: AuthState | None = None) -> Prediction | None:
+    """Predicts the result of `entry` at `revision`. Returns None if it depends on the state.
+
+    `auth` is the state before the entry. It may be omitted only if authentication is disabled.
+    """
     if entry.kind != EntryKind.NORMAL or entry.data[:1] == _TXN:
         return None
     command = decode(entry.data)
@@ -65,27 +72,38 @@ def predict(entry: Entry, revision: int) -> Prediction | None:
     kind, request_id, payload = command
     if kind in _WITHOUT_REVISION:
         return Prediction(request_id, revision, False)
+    principal = None
+    if kind == CommandKind.AS_USER and auth is not None:
+        kind, principal, payload = split(payload)
     if kind != CommandKind.PUT:
         return None
     try:
         put = PutRequest.FromString(payload)
+        if auth is not None and auth.enabled:
+            permissions = ANONYMOUS if principal is None else auth.permissions_of(principal)
+            if permissions is not None:
+                check_put_key(permissions, put)
     except DecodeError:
+        return None
+    except EtcdError as error:
+        detach(error)
         return None
     if put.lease or put.ignore_value or put.ignore_lease:
         return None
     return Prediction(request_id, revision + 1, not put.prev_kv)
 
 
-def keys_named(entry: Entry) -> int:
+def keys_named(entry: Entry, is_cheap: Callable[[int, bytes, bytes], bool] | None = None) -> int:
     """Returns an upper bound on the keys that an entry changes, if it lists them individually.
 
     The entry must affect nothing but those keys and their own leases. Otherwise the result is 0:
-    the entry does not operate on keys, or it has ranges or very many keys and may be slow.
+    the entry does not operate on keys, or it has ranges or very many keys and may be slow. A
+    transaction may read a range if `is_cheap` accepts the request ID, key and range end.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:
         return 0
-    kind, _, payload = command
+    kind, request_id, payload = command
     if kind == CommandKind.AS_USER:
         kind, _, payload = split(payload)
     if kind == CommandKind.PUT:
@@ -97,30 +115,37 @@ def keys_named(entry: Entry) -> int:
     try:
         if kind == CommandKind.DELETE_RANGE:
             return 0 if DeleteRangeRequest.FromString(payload).range_end else 1
-        return _keys_in(TxnRequest.FromString(payload)) if kind == CommandKind.TXN else 0
+        if kind != CommandKind.TXN:
+            return 0
+        keys, ranges = _keys_in(TxnRequest.FromString(payload))
     except DecodeError:
         return 0
+    if not ranges:
+        return keys
+    # A lock reads the same range in both branches.
+    if len(ranges) > 2 or ranges[0] != ranges[-1] or is_cheap is None:
+        return 0
+    return keys + _SMALL_TXN_MAX if is_cheap(request_id, *ranges[0]) else 0
 
 
-def _keys_in(request: TxnRequest) -> int:
+def _keys_in(request: TxnRequest) -> tuple[int, list[tuple[bytes, bytes]]]:
+    """Returns `keys_named` regardless of range reads, and the key and range end of those reads."""
     compares, success, failure = request.compare, request.success, request.failure
     operations = max(len(success), len(failure))
     if operations > _SMALL_TXN_MAX or len(compares) > _SMALL_TXN_MAX:
-        return 0
+        return 0, []
     # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
     for compare in compares[:]:
         if compare.range_end:
-            return 0
-    return max(operations, 1) if _names_keys(success[:] + failure[:]) else 0
-
-
-def _names_keys(ops: Sequence[RequestOp]) -> bool:
-    for op in ops:
+            return 0, []
+    ranges = []
+    for op in success[:] + failure[:]:
         if op.HasField("request_put"):
             continue
         if op.HasField("request_range"):
-            if op.request_range.range_end:
-                return False
+            read = op.request_range
+            if read.range_end:
+                ranges.append((read.key, read.range_end))
         elif not op.HasField("request_delete_range") or op.request_delete_range.range_end:
-            return False
-    return True
+            return 0, []
+    return max(operations, 1), ranges

@@ -46,12 +46,18 @@ from kvstore.store.statemachine.key_listing import (
     versions,
 )
 from kvstore.store.statemachine.leases import attached_keys
-from kvstore.store.statemachine.limits import SLICE_VALUES
-from kvstore.store.statemachine.mvcc import last_put, newest, stored
+from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+from kvstore.store.statemachine.mvcc import last_put, newest, stored, walk
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache, RangeReader, RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, Change
-from kvstore.store.statemachine.tables import REVISIONS, Version, revision_key
+from kvstore.store.statemachine.tables import (
+    REVISIONS,
+    Version,
+    floor_of,
+    range_bounds,
+    revision_key,
+)
 from kvstore.store.statemachine.txn import read_txn
 from kvstore.store.statemachine.wire import tombstone_event
 from kvstore.store.storage.store import ReadTxn
@@ -134,6 +140,12 @@ class StateView:
     def range(self, request: RangeRequest) -> Job[RangeResult]:
         """Executes a range request. Raises COMPACTED or FUTURE_REVISION."""
         return self._reader.range(request)
+
+    def is_small_range(self, key: bytes, range_end: bytes) -> bool:
+        """Returns whether a range has few keys and versions, without scanning more than those."""
+        start, stop = range_bounds(key, range_end)
+        floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+        return walk(self._txn, start, stop, floor=floor, want=keys, records=records).resume is None
 
     def read_txn(self, request: TxnRequest) -> Job[bytes]:
         """Executes a read-only transaction and returns a TxnResponse without its header.

@@ -28,11 +28,16 @@ def check_range(permissions: UserPermissions, request: Any) -> None:
 
 def check_put(permissions: UserPermissions, txn: ReadTxn, request: Any) -> None:
     """Checks a PutRequest. Using a lease requires write access to all keys attached to it."""
+    check_put_key(permissions, request)
+    if request.lease:
+        check_lease_writing(permissions, txn, request.lease)
+
+
+def check_put_key(permissions: UserPermissions, request: Any) -> None:
+    """Checks a PutRequest, except for its lease."""
     permissions.write(request.key)
     if request.prev_kv:
         permissions.read(request.key)
-    if request.lease:
-        check_lease_writing(permissions, txn, request.lease)
 
 
 def check_delete(permissions: UserPermissions, request: Any) -> None:

@@ -13,6 +13,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.early_responses import PredictionError, ResultPredictor
 from kvstore.store.node.limits import EARLY_RESPONSE_ENTRIES
 from kvstore.store.statemachine import CommandKind, Prediction, encode, predict
+from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
+from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
+from kvstore.store.statemachine.features import AUTH, KNOWN, features_payload
 from raft.types import Entry, EntryKind
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
@@ -223,8 +226,8 @@ def test_wrong_prediction_stops_the_member() -> None:
     """A bug in the prediction rules must be caught when the entry is applied."""
     cluster, leader = populated_cluster()
 
-    def wrong_prediction(entry: Entry, revision: int) -> Prediction | None:
-        prediction = predict(entry, revision)
+    def wrong_prediction(entry: Entry, revision: int, auth: Any) -> Prediction | None:
+        prediction = predict(entry, revision, auth)
         return (
             prediction._replace(revision=prediction.revision + 1)
             if prediction and prediction.complete
@@ -279,6 +282,60 @@ def test_state_dependent_entries_and_large_batches_are_applied_before_responding
     cluster.settle()
     assert refused.error == errors.NO_SPACE
     assert not early
+
+
+def test_put_gets_an_early_response_only_if_it_is_permitted_at_its_log_position() -> None:
+    cluster = Cluster(1)
+    leader = cluster.elect()
+    core, al = leader.core, Principal(AuthMethod.CERTIFICATE, "al")
+
+    def change(kind: AuthChange, request: Any) -> None:
+        payload = change_payload(kind, request.SerializeToString())
+        core.write(CommandKind.AUTH_CHANGE, payload, Outcome(), MEMBER)
+
+    def put(principal: Principal | None, key: bytes = b"k", prev_kv: bool = False) -> Outcome:
+        outcome, request = Outcome(), rpc_pb2.PutRequest(key=key, prev_kv=prev_kv)
+        core.write(CommandKind.PUT, request.SerializeToString(), outcome, principal)
+        return outcome
+
+    features = features_payload({AUTH: KNOWN[AUTH]}, list(core.machine.members))
+    core.write(CommandKind.FEATURES, features, Outcome())
+    cluster.settle()
+    for name in ("root", "al"):
+        change(
+            AuthChange.USER_ADD, rpc_pb2.AuthUserAddRequest(name=name, hashedPassword="JDJiJA==")
+        )
+        change(AuthChange.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name=name))
+        change(AuthChange.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user=name, role=name))
+    grant = rpc_pb2.AuthRoleGrantPermissionRequest(name="al", perm={"key": b"k", "permType": 1})
+    change(AuthChange.ROLE_GRANT_PERMISSION, grant)
+    cluster.settle()
+    early = record_early_responses(leader)
+
+    before = put(None)
+    change(AuthChange.ENABLE, rpc_pb2.AuthEnableRequest())
+    after = put(None)
+    cluster.settle()
+    assert (before.value.revision, after.error, early) == (2, errors.USER_EMPTY, [1])
+
+    for principal, key, prev_kv, error in (
+        (None, b"k", False, errors.USER_EMPTY),
+        (al, b"other", False, errors.PERMISSION_DENIED),
+        (al, b"k", True, errors.PERMISSION_DENIED),
+        (Principal(AuthMethod.LOGIN, "al", 1), b"k", False, errors.INVALID_AUTH_TOKEN),
+    ):
+        denied, permitted = put(principal, key, prev_kv), put(al)
+        cluster.settle()
+        assert (denied.error, permitted.value.revision) == (error, core.machine.revision)
+
+    before = put(al)
+    change(AuthChange.USER_REVOKE_ROLE, rpc_pb2.AuthUserRevokeRoleRequest(name="al", role="al"))
+    after = put(al)
+    cluster.settle()
+    later = put(al)
+    cluster.settle()
+    assert (before.value.revision, early) == (7, [1, 6])
+    assert after.error == later.error == errors.PERMISSION_DENIED
 
 
 def test_long_batch_commits_in_a_thread_and_is_visible_after_the_loop_callback() -> None:

@@ -6,11 +6,22 @@ import random
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvstore.errors import EtcdError
-from kvstore.pb.rpc_pb2 import NOSPACE, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
+from kvstore.pb.rpc_pb2 import (
+    NOSPACE,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 from kvstore.store.node.limits import UNPINNED_READS
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.statemachine import CommandKind
+from kvstore.store.statemachine.limits import SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
 from tests.unit.store.node.cluster import Cluster
 from tests.unit.store.node.nodes import put, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -32,6 +43,33 @@ def test_previous_values_are_read_from_held_entries() -> None:
     events = [event for response in take(stream) for event in response.events]
     assert [event.prev_kv.value for event in events] == [b"", b"1", b"2"]
     assert leader.core.machine.holds
+
+
+@pytest.mark.parametrize(
+    ("deleted", "live", "is_small"),
+    [(0, 0, True), (3, 3, True), (0, SMALL_RANGE_KEYS, False), (SMALL_RANGE_RECORDS, 0, False)],
+)
+def test_transaction_is_held_unless_the_member_must_read_a_large_range(
+    deleted: int, live: int, is_small: bool
+) -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    prefix = {"key": b"k/", "range_end": b"k0"}
+    for number in range(deleted):
+        cluster.put(leader, b"k/%d" % number)
+    cluster.command(leader, CommandKind.DELETE_RANGE, DeleteRangeRequest(**prefix))
+    cluster.settle()
+    for number in range(live):
+        cluster.put(leader, b"k/%d" % number)
+    cluster.settle()
+    request = TxnRequest(success=[{"request_put": {"key": b"k/new"}}, {"request_range": prefix}])
+    outcome = cluster.command(leader, CommandKind.TXN, request)
+    cluster.settle()
+    found = TxnResponse.FromString(outcome.value.body).responses[1].response_range
+    assert (found.count, found.kvs[-1].key) == (live + 1, b"k/new")
+    for peer in cluster.peers.values():
+        assert peer.core.machine.revision == outcome.value.revision
+        assert peer.core.machine.holds == (is_small or peer is not leader)
 
 
 def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path) -> None:
