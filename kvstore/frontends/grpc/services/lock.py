@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from kvstore.errors import MUTEX_SESSION_EXPIRED
+from kvstore.errors import MUTEX_SESSION_EXPIRED, EtcdError
 from kvstore.frontends.grpc import validation
-from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.keys import AsyncKV
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.frontends.grpc.services import queue
 from kvstore.pb import rpc_pb2
 from kvstore.pb import v3lock_pb2 as pb
+from kvstore.store.node.node import CommandKind
+from kvstore.store.node.results import Response
 
 
 class LockService(GrpcService):
     """Implements v3lockpb.Lock."""
 
     path = "/v3lockpb.Lock/"
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's methods in `table`."""
+        super().register(table)
+        self._interceptors.unary(table, self.path + "Unlock", self.unlock)
 
     @rpc("Lock")
     async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
@@ -37,9 +45,17 @@ class LockService(GrpcService):
             raise MUTEX_SESSION_EXPIRED
         return pb.LockResponse(header=held.header, key=key)
 
-    @rpc("Unlock")
-    async def unlock(self, request: pb.UnlockRequest, call: Call) -> pb.UnlockResponse:
+    def unlock(self, call: Call) -> None:
         """Deletes the lock key without checking ownership. A missing key is not an error."""
-        validation.check_delete(rpc_pb2.DeleteRangeRequest(key=request.key))
-        response = await AsyncKV(self._node, call).delete(request.key)
-        return pb.UnlockResponse(header=response.header)
+        node = self._node
+        request = validation.parse(pb.UnlockRequest, call.payload)
+        delete = rpc_pb2.DeleteRangeRequest(key=request.key)
+        validation.check_delete(delete)
+
+        def done(result: Response | None, error: EtcdError | None) -> None:
+            if result is not None:
+                call.reply(node.header(result.revision))
+            elif error is not None:
+                call.fail(error)
+
+        node.write(CommandKind.DELETE_RANGE, serialize(delete), done, call.principal)
