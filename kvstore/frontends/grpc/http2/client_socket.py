@@ -320,16 +320,16 @@ class ClientSocket(asyncio.Protocol):
         except Exception:
             self._abort_on_bug()
             return
+        if connection.delayed_ack:
+            if connection.sent - connection.sent_at_ack >= limits.BDP_ACK_BYTES:
+                connection.release_ack()
+            elif self._ack_timer is None:
+                delay_s = limits.BDP_ACK_DELAY_S
+                self._ack_timer = self._server.loop.call_later(delay_s, self._ack_due)
         if connection.out:
-            connection.release_ack()
             data = b"".join(connection.out)
             connection.flushed()
             transport.write(data)
-            if self._ack_timer is not None:
-                self._ack_timer.cancel()
-                self._ack_timer = None
-        elif connection.delayed_ack and self._ack_timer is None:
-            self._ack_timer = self._server.loop.call_later(limits.BDP_ACK_DELAY_S, self._ack_due)
         if connection.finished or (connection.draining and not connection.streams):
             self._close()
 

@@ -107,7 +107,9 @@ class Connection(Output):
         """Frames deferred to the next event loop iteration. `feed` resumes them even when given no
         data."""
         self.delayed_ack = b""
-        """The acknowledgment of a BDP ping. The socket's owner sends it with the next output."""
+        """The acknowledgment of a BDP ping. The socket's owner decides when to send it."""
+        self.sent_at_ack = 0
+        """The value of `sent` when the last one was released."""
         # Frame parsing and input limits.
         self._splitter = frames.FrameSplitter()
         self._preface = frames.PREFACE
@@ -463,7 +465,7 @@ class Connection(Output):
         """Moves the delayed acknowledgment, if any, to the output."""
         if self.delayed_ack:
             self.out.append(self.delayed_ack)
-            self.delayed_ack = b""
+            self.delayed_ack, self.sent_at_ack = b"", self.sent
 
     def _priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         """Ignores priorities, which RFC 9113 deprecates."""

@@ -86,9 +86,11 @@ FLOOD_PERIOD_S = 10.0
 PING_STRIKES = 2
 """Number of premature pings tolerated between two transmissions to the client."""
 
-BDP_ACK_DELAY_S = 0.01
-"""Maximum time that the acknowledgment of a BDP ping waits for other output. Go clients send such a
-ping after a response, and a separate write for it would cost about as much as the response."""
+BDP_ACK_DELAY_S = 0.1
+BDP_ACK_BYTES = 32 * 1024
+"""A BDP ping is acknowledged after this time, or once this much was sent since the last one. Go
+clients ping after each response unless a ping is outstanding, which doubles the server's reads. The
+result matters only for larger transfers: their window grows from 43 KB per round trip."""
 
 IDLE_PING_S = 7200.0
 """Minimum ping interval for a connection without calls in flight."""

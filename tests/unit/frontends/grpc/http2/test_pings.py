@@ -93,16 +93,24 @@ BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 
 
 @pytest.mark.patches
-def test_bdp_ping_is_acknowledged_with_the_next_output(
+def test_bdp_ping_is_acknowledged_once_enough_was_sent(
     server: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "BDP_ACK_DELAY_S", 3600.0)
+    monkeypatch.setattr(limits, "BDP_ACK_BYTES", 100)
     with Raw(server.target) as raw:
-        assert raw.is_alive()  # The output of the handshake must not carry the acknowledgment.
+        assert raw.is_alive()
         raw.send(frames.ping(BDP_PING, ack=False))
         raw.call(1, b"1")
-        kinds = [raw.next()[0] for _ in range(4)]
-        assert kinds == [frames.HEADERS, frames.DATA, frames.HEADERS, frames.PING]
+        response = [frames.HEADERS, frames.DATA, frames.HEADERS]
+        assert [raw.next()[0] for _ in range(3)] == response
+        raw.call(3, bytes(100))
+        assert [raw.next()[0] for _ in range(4)] == [*response, frames.PING]
+        # A ping that follows a large response is not delayed, so that the client's window grows.
+        raw.call(5, bytes(100))
+        assert [raw.next()[0] for _ in range(3)] == response
+        raw.send(frames.ping(BDP_PING, ack=False))
+        assert raw.next()[3] == BDP_PING
         raw.send(frames.ping(BDP_PING, ack=False) + frames.ping(b"12345678", ack=False))
         assert [raw.next()[3] for _ in range(2)] == [BDP_PING, b"12345678"]
 
