@@ -10,6 +10,9 @@ SECTOR_BYTES: Final = 512
 SEGMENT_BYTES: Final = 64 * 1024**2
 """The size of a WAL segment, allocated at creation."""
 
+ZERO_AHEAD_BYTES: Final = 64 * 1024
+"""The unit in which the space after small WAL batches is overwritten with zeros."""
+
 RECORD_BYTES_MAX: Final = 1024**3
 """The maximum size of a WAL batch. A larger length in a file indicates corruption."""
 

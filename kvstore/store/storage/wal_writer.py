@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.limits import SECTOR_BYTES
+from kvstore.store.storage.limits import SECTOR_BYTES, ZERO_AHEAD_BYTES
 from kvstore.store.storage.wal_format import (
     HEAD,
     HEADER_BYTES,
@@ -104,6 +104,13 @@ class SegmentWriter:
         self._file.write_at(self._position, data)
         self._marked = self._synced
         self._position += len(data)
+        used = self._position % ZERO_AHEAD_BYTES
+        if used < len(data) < ZERO_AHEAD_BYTES // 4:
+            # The first write to an allocated block also changes file system metadata, which doubles
+            # the cost of its sync. Pay that once for the rest of the unit that this batch reached.
+            ahead = min(ZERO_AHEAD_BYTES - used, self._size - self._position)
+            if ahead > 0:
+                self._file.write_at(self._position, _ZERO_CHUNK[:ahead])
         disk_point("wal.after_write", self._file.path)
 
     def mark(self, first: int, at: int, records_bytes: int, chain: int) -> RecordMark:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError, WalExistsError, WalMissingError
+from kvstore.store.storage.limits import ZERO_AHEAD_BYTES
 from kvstore.store.storage.wal import Wal, log_exists
 from raft.types import Entry, HardState
-from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
+from tests.unit.store.storage.fake_disk import Crashed, FakeDisk, FakeFile
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
 
 
@@ -44,6 +46,22 @@ def test_entries_and_hard_state_are_recovered(disk: FakeDisk, wal: Wal) -> None:
     assert recovered.hard_state == HardState(1, 7, 3)
     assert recovered.entries == entries(1, 3) + entries(4, 4, term=2)
     assert all(type(entry) is Entry for entry in recovered.entries)
+
+
+@pytest.mark.parametrize(("size_bytes", "zeroings"), [(10, 2), (5_000, 2), (20_000, 0)])
+def test_space_after_small_batches_is_zeroed_within_the_segment(
+    disk: FakeDisk, size_bytes: int, zeroings: int
+) -> None:
+    segment_bytes = 5 * ZERO_AHEAD_BYTES // 2
+    wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=segment_bytes)
+    last = 0
+    with patch.object(FakeFile, "write_at", autospec=True, side_effect=FakeFile.write_at) as writes:
+        while len(disk.list(DIRECTORY)) == 1:
+            last += 1
+            write(wal, entries(last, last, size_bytes=size_bytes))
+    assert sum(not any(call.args[2]) for call in writes.call_args_list) == zeroings
+    assert {len(disk.content(DIRECTORY / name)) for name in disk.list(DIRECTORY)} == {segment_bytes}
+    assert reopen(disk).entries == entries(1, last, size_bytes=size_bytes)
 
 
 def test_entries_replace_the_suffix(disk: FakeDisk, wal: Wal) -> None:
