@@ -69,7 +69,7 @@ class StateMachine:
         self._failure: StorageError | None = None
         """The error that lost held batches, after which the state machine is unusable."""
         self._versions: dict[bytes, Version] = {}
-        """A cache of the latest versions of recently written keys."""
+        """A cache of the latest versions of recently written or compared keys, even absent ones."""
 
         # Counters for metrics.
         self.puts = 0

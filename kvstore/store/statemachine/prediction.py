@@ -122,9 +122,8 @@ def keys_named(entry: Entry, is_cheap: Callable[[int, bytes, bytes], bool] | Non
         return 0
     if not ranges:
         return keys
-    # A lock reads the same range in both branches.
     if len(ranges) > 2 or ranges[0] != ranges[-1] or is_cheap is None:
-        return 0
+        return 0  # Only one range is examined. A lock reads it in both branches.
     return keys + _SMALL_TXN_MAX if is_cheap(request_id, *ranges[0]) else 0
 
 

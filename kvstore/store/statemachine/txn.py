@@ -25,8 +25,8 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_OPERATIONS, SLICE_VALUES
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
 from kvstore.store.statemachine.ranges import RangeReader, select
-from kvstore.store.statemachine.tables import Version, range_bounds, read_version, revision_key
-from kvstore.store.statemachine.write_txn import PendingState
+from kvstore.store.statemachine.tables import Version, range_bounds, read_version
+from kvstore.store.statemachine.write_txn import ABSENT, PendingState
 
 _HEADER: Final = 1
 _PREV_KV: Final = b"\x12"
@@ -42,7 +42,6 @@ _OP_FIELD: Final = {
     "request_delete_range": 3,
     "request_txn": 4,
 }
-_ABSENT: Final = Version(revision_key(0, 0), 0, 0, 0)
 _Operand = TypeVar("_Operand", int, bytes)
 
 
@@ -96,8 +95,7 @@ def choose_path(
             break
     branch = request.success if succeeded else request.failure
     ops: list[tuple[str | None, Any]] = []
-    # Indexing is faster, because protobuf ends an iteration by raising IndexError.
-    for position in range(len(branch)):
+    for position in range(len(branch)):  # Protobuf's iteration ends with a slow IndexError.
         if context.must_yield():
             yield
         op = branch[position]
@@ -143,7 +141,7 @@ def _value(kv: bytes) -> bytes:
 
 def _absent_holds(compare: Compare) -> bool:
     # A value compare fails for a missing key, which on the wire is the same as an empty value.
-    return compare.target != Compare.VALUE and _version_holds(compare, _ABSENT, b"")
+    return compare.target != Compare.VALUE and _version_holds(compare, ABSENT, b"")
 
 
 def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
@@ -274,8 +272,7 @@ def _execute(pending: PendingState, path: TxnPath, context: _TxnContext) -> Job[
         body = b""
         if kind == "request_range":
             if needs_response:
-                reader = pending.reader()
-                result = yield from reader.range(op)
+                result = yield from pending.reader().range(op)
                 body = result.body
         elif kind == "request_put":
             body = put(pending, op, pending.newest(op.key))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.auth.permissions import UserPermissions
@@ -50,6 +50,8 @@ from kvstore.store.statemachine.tables import (
 )
 from kvstore.store.statemachine.wire import pair, tombstone, tombstone_event
 from kvstore.store.storage.store import WriteTxn
+
+ABSENT: Final = Version(revision_key(0, 0), 0, 0, 0)
 
 
 class Lease(NamedTuple):
@@ -224,7 +226,17 @@ class PendingState:
     def newest(self, key: bytes) -> Version | None:
         """Returns the live version of `key`, including the current request's changes."""
         version = self._versions.get(key)
-        return newest(self.txn, key) if version is None else version
+        if version is None:
+            version = newest(self.txn, key) or ABSENT
+            self.remember(key, version)
+        return version if version.version else None
+
+    def remember(self, key: bytes, version: Version) -> None:
+        """Caches the live version of `key` for `newest`."""
+        if len(key) <= VERSION_KEY_BYTES:
+            if len(self._versions) >= VERSION_CACHE_ENTRIES:
+                self._versions.clear()
+            self._versions[key] = version
 
     def stored(self, version: Version) -> bytes:
         """Returns the encoded KeyValue of a live version."""
@@ -254,10 +266,8 @@ class PendingState:
                 txn.put(LEASE_KEYS, lease_id(lease) + key, b"")
 
         # Update the version cache, the journal and the events for watchers.
-        if len(key) <= VERSION_KEY_BYTES:
-            if len(self._versions) >= VERSION_CACHE_ENTRIES:
-                self._versions.clear()
-            self._versions[key] = Version(at, create, version, lease)
+        written = Version(at, create, version, lease)
+        self.remember(key, written)
         self.sub = sub + 1
         if key.startswith(self._journaled):
             self.journal.append(main, sub, PUT, key, value)

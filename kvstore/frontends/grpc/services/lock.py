@@ -21,7 +21,6 @@ class LockService(GrpcService):
     path = "/v3lockpb.Lock/"
 
     def register(self, table: MethodTable) -> None:
-        """Registers the service's methods in `table`."""
         super().register(table)
         self._interceptors.unary(table, self.path + "Unlock", self.unlock)
 
