@@ -63,7 +63,7 @@ class ZooKeeperServer:
         tree, settings = self.tree, self.settings
         tree.on_session = self._session_changed
         tree.on_caught_up = self._resume
-        tree.subscribe(self._deliver)
+        tree.subscribe(self._deliver, self.watches.may_trigger)
         is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
         tree.start(with_security=bool(is_secured))
         self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
@@ -114,7 +114,7 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
-        with self._node.machine.view() as view:
+        with self._node.machine.peek() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.
             readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}

@@ -454,7 +454,7 @@ class Session(Pipeline):
 
     def _watch_children(self, path: str, zxid: int) -> None:
         """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
-        with self._node.machine.view() as view:
+        with self._node.machine.peek() as view:
             node = TreeView(view, self._tree.prefix).get(path)
         if node is None or node.stat.czxid > zxid:
             self.notify(jute.event(EventType.DELETED, path))

@@ -34,6 +34,7 @@ from kvstore.store.statemachine.znodes import (
     write_payload,
 )
 from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
+from kvstore.store.statemachine.znodes.paths import Keys
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -71,7 +72,8 @@ class Tree:
         self.on_caught_up: Callable[[], None] = lambda: None
         self.on_session: Callable[[int, int, bool], None] = lambda _id, _revision, _ended: None
         """Called when a session is opened, moves or ends."""
-        self._subscribers: list[Subscriber] = []
+        self._keys = Keys(prefix)
+        self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
         self._enabled = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._security_error = ""
@@ -188,12 +190,17 @@ class Tree:
 
     # ---- changes ---------------------------------------------------------------------------
 
-    def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
-        """Passes all events after `revision` to `subscriber`. Returns a function that stops it."""
-        self._subscribers = [*self._subscribers, subscriber]
+    def subscribe(
+        self, subscriber: Subscriber, matches: Callable[[str], bool] = lambda _path: True
+    ) -> Callable[[], None]:
+        """Passes the events after `revision` to `subscriber`. Returns a function that stops it.
+
+        The change of a node is skipped if its path `matches` for no subscriber.
+        """
+        self._subscribers = [*self._subscribers, (subscriber, matches)]
 
         def unsubscribe() -> None:
-            self._subscribers = [each for each in self._subscribers if each is not subscriber]
+            self._subscribers = [each for each in self._subscribers if each[0] is not subscriber]
 
         return unsubscribe
 
@@ -210,20 +217,23 @@ class Tree:
             self.revision = changes[-1].revision
 
     def _publish(self, changes: Sequence[Change]) -> None:
-        prefix = self.prefix
+        prefix, nodes, sessions = self.prefix, self._keys.nodes, self._keys.sessions
         events: list[NodeEvent] = []
         for change in changes:
-            if not change.key.startswith(prefix):
-                continue
-            if found := node_events(prefix, change):
-                events += found
-            elif session_id := changed_session(prefix, change):
+            key = change.key
+            if key.startswith(nodes):
+                path = key[key.find(b"/", len(nodes)) :].decode("utf-8", "replace")
+                for _, matches in self._subscribers:
+                    if matches(path):
+                        events += node_events(prefix, change)
+                        break
+            elif key.startswith(sessions) and (session_id := changed_session(prefix, change)):
                 self.on_session(session_id, change.revision, bool(ended_session(prefix, change)))
         if events:
             self._notify(events)
 
     def _notify(self, events: Sequence[NodeEvent] | None) -> None:
-        for subscriber in self._subscribers:
+        for subscriber, _ in self._subscribers:
             try:
                 subscriber(events)
             except Exception:

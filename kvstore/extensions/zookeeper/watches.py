@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-from kvstore.store.statemachine.znodes import EventType
+from kvstore.store.statemachine.znodes import EventType, parent_of
 
 W = TypeVar("W", bound=Hashable)
 
@@ -89,6 +89,13 @@ class WatchTable(Generic[W]):
             self.remove(watcher, path, KINDS[3])
         self._by_watcher.pop(watcher, None)
         self._sizes.pop(watcher, None)
+
+    def may_trigger(self, path: str) -> bool:
+        """Returns false if no change of a node, not even its creation, would trigger a watch."""
+        watched = self._by_path
+        return self.count > 0 and (
+            self._recursive > 0 or path in watched or parent_of(path) in watched
+        )
 
     def trigger(self, kind: EventType, path: str) -> list[W]:
         """Returns the watchers to notify of an event, and removes their one-shot watches."""
