@@ -83,7 +83,7 @@ class Version:
     constructor is Python code even in the compiled build.
     """
 
-    __slots__ = ("at", "create", "lease", "version")
+    __slots__ = ("at", "create", "decoded", "lease", "version")
 
     def __init__(self, at: bytes, create: int, version: int, lease: int) -> None:
         self.at = at
@@ -92,6 +92,8 @@ class Version:
         self.version = version
         """The number of puts since the key was created; 0 for a deletion."""
         self.lease = lease
+        self.decoded: object = None
+        """A small, decoded form of the value, for the next command that finds this version."""
 
     @property
     def main(self) -> int:

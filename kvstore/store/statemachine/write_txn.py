@@ -226,11 +226,18 @@ class PendingState:
         version = self._versions.get(key)
         return newest(self.txn, key) if version is None else version
 
+    def remember(self, key: bytes, version: Version) -> None:
+        """Caches the live version of `key` for `newest`."""
+        if len(key) <= VERSION_KEY_BYTES:
+            if len(self._versions) >= VERSION_CACHE_ENTRIES:
+                self._versions.clear()
+            self._versions[key] = version
+
     def stored(self, version: Version) -> bytes:
         """Returns the encoded KeyValue of a live version."""
         return stored(self.txn, version)
 
-    def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> None:
+    def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> Version:
         """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
@@ -254,15 +261,14 @@ class PendingState:
                 txn.put(LEASE_KEYS, lease_id(lease) + key, b"")
 
         # Update the version cache, the journal and the events for watchers.
-        if len(key) <= VERSION_KEY_BYTES:
-            if len(self._versions) >= VERSION_CACHE_ENTRIES:
-                self._versions.clear()
-            self._versions[key] = Version(at, create, version, lease)
+        written = Version(at, create, version, lease)
+        self.remember(key, written)
         self.sub = sub + 1
         if key.startswith(self._journaled):
             self.journal.append(main, sub, PUT, key, value)
         if self._should_list(1):
             self.changes.append(new_change((main, sub, PUT, key, kv, version == 1, lease)))
+        return written
 
     def delete(self, key: bytes, lease: int) -> None:
         """Deletes an existing key that is attached to `lease` (0 for none)."""
