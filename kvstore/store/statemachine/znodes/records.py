@@ -67,6 +67,13 @@ class NodeRecord:
         self.owner = 0
         """The session of an ephemeral node, or the lifetime of a TTL node in milliseconds."""
 
+    def with_data(self, data: bytes | None, mzxid: int, mtime: int) -> NodeRecord:
+        """Returns a modified copy."""
+        node = NodeRecord(data, self.acl, self.czxid, self.ctime)
+        node.mzxid, node.mtime, node.version = mzxid, mtime, self.version
+        node.aversion, node.kind, node.owner = self.aversion, self.kind, self.owner
+        return node
+
 
 class Counters:
     """The child counters of a node."""

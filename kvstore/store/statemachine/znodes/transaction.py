@@ -1,6 +1,9 @@
 """Executes the operations of one write or multi in memory, and stores them if all succeed.
 
 The checks run in ZooKeeper's order, which decides the error when several apply.
+
+Counters, and nodes without their data, are cached in `Version.decoded`. Caches differ between
+members, so a cached record must equal the stored one, and is copied before it is changed.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from typing import Final
 from kvstore.store.statemachine.features import ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_listing import live_keys
+from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, require, resolved
 from kvstore.store.statemachine.znodes.paths import Keys, is_valid, parent_of
@@ -61,6 +65,7 @@ _SEQUENTIAL_MODES: Final = (2, 3, 6)
 _TTL_MAX_MS: Final = 2**40 - 1
 _SLICE_WRITES: Final = 256
 _ACL_ENTRY_WORK: Final = 1024
+_CACHED_ACL_CHARS: Final = 192
 _OK: Final = OpResult(0)
 
 
@@ -98,7 +103,7 @@ class TreeTransaction:
         self._counters: dict[str, Counters] = {}
         self._changed_counters: dict[str, bool] = {}
         """The paths whose counters must be put (True) or deleted (False), once each."""
-        self._writes: list[tuple[bytes, bytes | None]] = []
+        self._writes: list[tuple[bytes, bytes | None, NodeRecord | Counters | None]] = []
         """The other puts and deletions (None), in the order of their events."""
 
     def execute(self, operation: Operation) -> OpResult:
@@ -137,18 +142,22 @@ class TreeTransaction:
         if path and node and node.kind == EPHEMERAL and node.owner == self._session_id:
             self._remove(path, node)
         else:
-            self._writes.append((index_key, None))
+            self._writes.append((index_key, None, None))
 
     def store(self) -> Job[None]:
         """Writes the changes to the store."""
         pending, writes = self._pending, self._writes
         for path, exists in self._changed_counters.items():
-            value = counters_value(self._counters[path]) if exists else None
-            writes.append((self._keys.counters(path), value))
-        for at, (key, value) in enumerate(writes, 1):
+            counters = self._counters[path]
+            counters.children = min(counters.children, 0x7FFFFFFF)
+            value = counters_value(counters) if exists else None
+            writes.append((self._keys.counters(path), value, counters))
+        for at, (key, value, record) in enumerate(writes, 1):
             before = pending.newest(key)
             if value is not None:
-                pending.put(key, value, 0, before)
+                pending.put(key, value, 0, before).decoded = record
+                if isinstance(record, NodeRecord):
+                    record.data = None
             elif before is not None:
                 pending.deletes += 1
                 pending.delete(key, before.lease)
@@ -183,7 +192,7 @@ class TreeTransaction:
             self._owner_marked = True
             key = self._keys.owner(self._session_id)
             if self._pending.newest(key) is None:
-                self._writes.append((key, b""))
+                self._writes.append((key, b"", None))
         return OpResult(0, path, stat_of(node, Counters(0, 0, 0)))
 
     def _delete(self, operation: Delete) -> OpResult:
@@ -201,10 +210,9 @@ class TreeTransaction:
     def _set_data(self, operation: SetData) -> OpResult:
         path = operation.path
         _validate(path)
-        node = self._existing(path)
+        node = self._existing(path).with_data(operation.data, self._zxid, self._time_ms)
         self._require(node.acl, Perm.WRITE)
         node.version = _next_version(node.version, operation.version)
-        node.data, node.mzxid, node.mtime = operation.data, self._zxid, self._time_ms
         self._put(path, node)
         return self._result(path, node)
 
@@ -214,10 +222,10 @@ class TreeTransaction:
         acl = resolved(operation.acl, self._identities, self._disabled)
         node = self._existing(path)
         self._require(node.acl, Perm.ADMIN)
-        node.aversion = _next_version(node.aversion, operation.version)
-        node.acl = acl
-        if path not in self._staged and (stored := self._read(path)) is not None:
-            node.data = stored.data
+        aversion = _next_version(node.aversion, operation.version)
+        if path not in self._staged:
+            node = self._read(path, self._pending.newest(self._keys.node(path))) or node
+        node.acl, node.aversion = acl, aversion
         self._put(path, node)
         return self._result(path, node)
 
@@ -233,7 +241,7 @@ class TreeTransaction:
         _validate(path)
         node = self._node(path)
         if node is None or node.kind not in (CONTAINER, TTL):
-            self._writes.append((self._keys.expiring + path.encode(), None))
+            self._writes.append((self._keys.expiring + path.encode(), None, None))
         elif is_due(node, self._counters_of(path), self._time_ms):
             self._remove(path, node)
         return _OK
@@ -269,27 +277,30 @@ class TreeTransaction:
 
     # Staged state
 
-    def _stored(self, key: bytes) -> bytes | None:
-        version = self._pending.newest(key)
-        return None if version is None else self._pending.stored(version)
-
     def _require(self, acl: tuple[Acl, ...], perms: int) -> None:
         if acl is not OPEN_ACL and (id(acl), perms) not in self._granted:
             self.work += _ACL_ENTRY_WORK * len(acl)
             require(acl, perms, self._identities)
             self._granted[id(acl), perms] = acl
 
-    def _read(self, path: str) -> NodeRecord | None:
-        stored = self._stored(self._keys.node(path)) if is_valid(path) else None
+    def _read(self, path: str, version: Version | None) -> NodeRecord | None:
+        stored = None if version is None else self._pending.stored(version)
         self.work += len(stored or b"")
         return read_node(path, stored)
 
     def _node(self, path: str) -> NodeRecord | None:
-        if path not in self._nodes:
-            node = self._nodes[path] = self._read(path)
-            if node is not None:
-                node.data = None
-        return self._nodes[path]
+        if path in self._nodes or not is_valid(path):
+            return self._nodes.get(path)
+        key = self._keys.node(path)
+        version = self._pending.newest(key)
+        node = None if version is None or path in BUILT_IN else version.decoded
+        if not isinstance(node, NodeRecord):
+            node = self._read(path, version)
+            if node is not None and version is not None:
+                node.data, version.decoded = None, _cacheable(path, node)
+                self._pending.remember(key, version)
+        self._nodes[path] = node
+        return node
 
     def _existing(self, path: str) -> NodeRecord:
         node = self._node(path)
@@ -300,7 +311,11 @@ class TreeTransaction:
     def _counters_of(self, path: str) -> Counters:
         counters = self._counters.get(path)
         if counters is None:
-            counters = read_counters(path, self._stored(self._keys.counters(path)))
+            version = self._pending.newest(self._keys.counters(path))
+            if version is not None and isinstance(cached := version.decoded, Counters):
+                counters = Counters(cached.sequence, cached.children, cached.pzxid)
+            else:
+                counters = read_counters(path, self._pending.stored(version) if version else None)
             self._counters[path] = counters
         return counters
 
@@ -323,7 +338,7 @@ class TreeTransaction:
             raise ZnodeError(Code.BAD_ARGUMENTS)
         self._nodes[path] = node
         self._staged.add(path)
-        self._writes.append((self._keys.node(path), value))
+        self._writes.append((self._keys.node(path), value, _cacheable(path, node)))
 
     def _add(self, path: str, node: NodeRecord, parent: NodeRecord, sequence_step: int) -> None:
         if parent.kind == EPHEMERAL:
@@ -339,7 +354,7 @@ class TreeTransaction:
 
     def _remove(self, path: str, node: NodeRecord) -> None:
         self._nodes[path] = None
-        self._writes.append((self._keys.node(path), None))
+        self._writes.append((self._keys.node(path), None, None))
         self._index(path, node, None)
         if self._counters_of(path).pzxid:
             self._changed_counters[path] = False
@@ -350,9 +365,16 @@ class TreeTransaction:
     def _index(self, path: str, node: NodeRecord, value: bytes | None) -> None:
         """Puts or deletes (None) a node's index entry, if its kind has one."""
         if node.kind == EPHEMERAL:
-            self._writes.append((self._keys.owned_by(node.owner) + path.encode(), value))
+            self._writes.append((self._keys.owned_by(node.owner) + path.encode(), value, None))
         elif node.kind != PERSISTENT:
-            self._writes.append((self._keys.expiring + path.encode(), value))
+            self._writes.append((self._keys.expiring + path.encode(), value, None))
+
+
+def _cacheable(path: str, node: NodeRecord) -> NodeRecord | None:
+    is_small = node.acl is OPEN_ACL or (
+        len(node.acl) < 4 and len(str(node.acl)) < _CACHED_ACL_CHARS
+    )
+    return node if is_small and path not in BUILT_IN else None
 
 
 def _validate(path: str) -> None:
