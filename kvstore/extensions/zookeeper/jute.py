@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, cast
 
 from kvstore.extensions.zookeeper.messages import (
     AddAuth,
@@ -36,6 +36,7 @@ from kvstore.extensions.zookeeper.messages import (
     Write,
 )
 from kvstore.store.statemachine.znodes.types import (
+    OPEN_ACL,
     Acl,
     Check,
     Create,
@@ -46,6 +47,7 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     Stat,
+    new_tuple,
 )
 
 _INT: Final = struct.Struct(">i")
@@ -62,6 +64,7 @@ _EVENT_XID: Final = -1
 _SYNC_CONNECTED: Final = 3
 _CREATES_WITH_STAT: Final = frozenset((OpCode.CREATE2, OpCode.CREATE_CONTAINER, OpCode.CREATE_TTL))
 _SETS: Final = frozenset((OpCode.SET_DATA, OpCode.SET_ACL))
+_OPEN_ACL: Final = struct.pack(">iii5si6s", 1, 31, 5, b"world", 6, b"anyone")
 _CREATE: Final = int(OpCode.CREATE)
 
 
@@ -113,6 +116,9 @@ class _Reader:
         return tuple([self.string() for _ in range(self.integer())])
 
     def acl(self) -> tuple[Acl, ...]:
+        if self.frame.startswith(_OPEN_ACL, self.at):
+            self.at += len(_OPEN_ACL)
+            return OPEN_ACL
         count = self.integer()
         return tuple([Acl(self.integer(), self.string(), self.string()) for _ in range(count)])
 
@@ -121,7 +127,7 @@ class _Reader:
 
 
 def _create(r: _Reader) -> Create:
-    return Create(r.string(), r.buffer(), r.acl(), r.integer())
+    return cast("Create", new_tuple(Create, (r.string(), r.buffer(), r.acl(), r.integer(), -1)))
 
 
 _OPERATIONS: Final[dict[int, Callable[[_Reader], Operation]]] = {
@@ -129,9 +135,9 @@ _OPERATIONS: Final[dict[int, Callable[[_Reader], Operation]]] = {
     OpCode.CREATE2: _create,
     OpCode.CREATE_CONTAINER: _create,
     OpCode.CREATE_TTL: lambda r: Create(r.string(), r.buffer(), r.acl(), r.integer(), r.long()),
-    OpCode.DELETE: lambda r: Delete(r.string(), r.integer()),
-    OpCode.SET_DATA: lambda r: SetData(r.string(), r.buffer(), r.integer()),
-    OpCode.CHECK: lambda r: Check(r.string(), r.integer()),
+    OpCode.DELETE: lambda r: new_tuple(Delete, (r.string(), r.integer())),
+    OpCode.SET_DATA: lambda r: new_tuple(SetData, (r.string(), r.buffer(), r.integer())),
+    OpCode.CHECK: lambda r: new_tuple(Check, (r.string(), r.integer())),
 }
 """The operations that a multi can contain."""
 
@@ -170,7 +176,7 @@ def _add_auth(r: _Reader) -> AddAuth:
 
 def _write(opcode: int) -> Callable[[_Reader], Write]:
     decode = _OPERATIONS[opcode]
-    return lambda r: Write(opcode, decode(r))
+    return lambda r: new_tuple(Write, (opcode, decode(r)))
 
 
 _REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
@@ -178,10 +184,10 @@ _REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
     OpCode.SET_ACL: lambda r: Write(OpCode.SET_ACL, SetAcl(r.string(), r.acl(), r.integer())),
     OpCode.MULTI: _multi,
     OpCode.MULTI_READ: _multi_read,
-    OpCode.EXISTS: lambda r: Exists(r.string(), r.boolean()),
-    OpCode.GET_DATA: lambda r: GetData(r.string(), r.boolean()),
-    OpCode.GET_CHILDREN: lambda r: GetChildren(r.string(), r.boolean(), False),
-    OpCode.GET_CHILDREN2: lambda r: GetChildren(r.string(), r.boolean(), True),
+    OpCode.EXISTS: lambda r: new_tuple(Exists, (r.string(), r.boolean())),
+    OpCode.GET_DATA: lambda r: new_tuple(GetData, (r.string(), r.boolean())),
+    OpCode.GET_CHILDREN: lambda r: new_tuple(GetChildren, (r.string(), r.boolean(), False)),
+    OpCode.GET_CHILDREN2: lambda r: new_tuple(GetChildren, (r.string(), r.boolean(), True)),
     OpCode.GET_ACL: lambda r: GetAcl(r.string()),
     OpCode.GET_ALL_CHILDREN_NUMBER: lambda r: GetAllChildrenNumber(r.string()),
     OpCode.GET_EPHEMERALS: lambda r: GetEphemerals(r.string()),

@@ -16,7 +16,7 @@ from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of
+from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, keys_under, range_end_of
 from kvstore.store.statemachine.znodes.payloads import (
     CloseSession,
     MoveSession,
@@ -36,6 +36,7 @@ from kvstore.store.statemachine.znodes.types import (
     OpResult,
     Outcome,
     ZnodeError,
+    new_tuple,
 )
 
 _SLICE_OPERATIONS: Final = 128
@@ -45,7 +46,7 @@ _SLICE_WORK: Final = 1024 * 1024
 def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
     """Applies a command and returns its outcomes (see `read_outcomes`)."""
     request = read_payload(payload)
-    keys = Keys(request.prefix)
+    keys = keys_under(request.prefix)
     permissions = pending.permissions
     if permissions is not None:
         check = permissions.write if isinstance(request, Writes) else permissions.read
@@ -77,7 +78,9 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
     full = any(alarm == AlarmType.NOSPACE for _, alarm in pending.state.alarms)
     outcomes: list[Outcome] = []
     spent = work = staged_bytes = 0
-    for at, operations in enumerate(request.writes, 1):
+    _, session_id, _, time_ms, identities, writes = request
+    transaction = TreeTransaction(pending, keys, session_id, identities, time_ms)
+    for at, operations in enumerate(writes, 1):
         if staged_bytes >= WRITE_BYTES_MAX:
             break
         pending.finish_request()
@@ -85,17 +88,17 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
             spent = work = 0
             yield
         spent += len(operations)
-        transaction = TreeTransaction(
-            pending, keys, request.session_id, request.identities, request.time_ms
-        )
+        if at > 1:
+            transaction.begin()
         code, results = yield from _execute(transaction, operations, full)
         work += transaction.work
         staged_bytes += transaction.staged_bytes
         if not code:
             for _ in transaction.store():
-                if at == len(request.writes):
+                if at == len(writes):
                     yield
-        outcomes.append(Outcome(code, results, pending.reading_revision))
+        if pending.needs_response:
+            outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes
 
 

@@ -13,6 +13,7 @@ The depth makes the children of a node a key range that excludes their descendan
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from kvstore.store.statemachine.tables import prefix_end
@@ -24,6 +25,8 @@ _SESSION_ID: Final = re.compile(rb"[0-9a-f]{16}")
 
 def is_valid(path: str) -> bool:
     """Returns whether ZooKeeper allows a path."""
+    if path.isascii() and "/." not in path and "//" not in path and not path.endswith("/"):
+        return path.startswith("/") and path.isprintable()  # Much faster than the pattern.
     return path == "/" or (path.startswith("/") and _INVALID.search(path) is None)
 
 
@@ -70,7 +73,7 @@ class Keys:
 
     def node(self, path: str) -> bytes:
         """Returns the key of a node."""
-        return self.nodes + f"{depth_of(path)}{path}".encode(errors="surrogatepass")
+        return self.nodes + f"{depth_of(path)}{path}".encode("utf-8", "surrogatepass")
 
     def path_of(self, key: bytes) -> str | None:
         """Returns the path of the node that a key stores, or None."""
@@ -98,6 +101,9 @@ class Keys:
     def owned_by(self, session_id: int) -> bytes:
         """Returns the prefix that precedes the paths of a session's ephemeral nodes."""
         return self.ephemerals + _hex(session_id)
+
+
+keys_under: Final = lru_cache(maxsize=4)(Keys)
 
 
 def _hex(session_id: int) -> bytes:

@@ -14,6 +14,7 @@ import msgpack
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
 from kvstore.store.statemachine.znodes.types import (
+    OPEN_ACL,
     Acl,
     Check,
     Create,
@@ -27,6 +28,7 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     Stat,
+    new_tuple,
 )
 
 
@@ -88,7 +90,6 @@ _OPERATIONS: Final = (
     (Import, "sdAqqiiiiqq"),
 )
 _SCALAR_LETTERS: Final[dict[type, str]] = {str: "s", bytes: "bd", type(None): "d"}
-_new_tuple: Final[Any] = tuple.__new__
 _KEYS_PER_OPERATION: Final = 4
 """A node, its index entry, its counters and its parent's counters."""
 _TAGS: Final[dict[type, int]] = {
@@ -153,7 +154,7 @@ def write_cost(operations: Sequence[Operation]) -> int:
     """Returns the bytes to charge to the quota; 0 if the write is allowed in a full store."""
     cost = 0
     for operation in operations:
-        if isinstance(operation, Create | SetData | Import):
+        if isinstance(operation, (Create, SetData, Import)):
             cost += len(operation.data or b"")
         elif not isinstance(operation, SetAcl):
             continue
@@ -192,7 +193,7 @@ def _fields(kind: Any, letters: str, values: Sequence[Any]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
         raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
-    return _new_tuple(kind, [_field(letters[at], value) for at, value in enumerate(values)])
+    return new_tuple(kind, [_field(letters[at], value) for at, value in enumerate(values)])
 
 
 def _field(letter: str, value: Any) -> object:
@@ -205,6 +206,8 @@ def _field(letter: str, value: Any) -> object:
             return value
     elif actual is tuple:
         if letter == "A":
+            if value == OPEN_ACL and type(value[0][0]) is int:
+                return OPEN_ACL
             return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
         if letter == "I":
             return [_fields(Identity, "ss", _array(entry)) for entry in value]
@@ -229,14 +232,12 @@ def outcomes_body(outcomes: Sequence[Outcome]) -> bytes:
 
 def read_outcomes(body: bytes) -> list[Outcome]:
     """Decodes an `outcomes_body`: one outcome per executed write, or one for a session command."""
-    return [
-        Outcome(
-            code,
-            [OpResult(each, path, stat and Stat._make(stat)) for each, path, stat in results],
-            zxid,
-        )
-        for code, results, zxid in msgpack.unpackb(body)
-    ]
+    outcomes: list[Outcome] = []
+    for code, results, zxid in msgpack.unpackb(body):
+        for at, (each, path, stat) in enumerate(results):
+            results[at] = new_tuple(OpResult, (each, path, stat and new_tuple(Stat, stat)))
+        outcomes.append(new_tuple(Outcome, (code, results, zxid)))
+    return outcomes
 
 
 def read_outcome(body: bytes) -> Outcome:

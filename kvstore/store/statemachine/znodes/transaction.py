@@ -9,7 +9,7 @@ members, so a cached record must equal the stored one, and is copied before it i
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from kvstore.store.statemachine.features import ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
@@ -53,6 +53,7 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     ZnodeError,
+    new_tuple,
 )
 
 WRITE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -89,7 +90,11 @@ class TreeTransaction:
         # Older versions log `x509` identities too, and ignore them.
         self._identities = [each for each in identities if each.scheme not in self._disabled]
         self._time_ms = time_ms
-        self._zxid = pending.revision + 1
+        self.begin()
+
+    def begin(self) -> None:
+        """Starts a revision, and discards what was staged."""
+        self._zxid = self._pending.revision + 1
         self._owner_marked = False
         self.staged_bytes = 0
         """The size of the node values to store."""
@@ -176,7 +181,7 @@ class TreeTransaction:
         parent = self._existing(parent_path)
         self._require(parent.acl, Perm.CREATE)
         if flags in _SEQUENTIAL_MODES:
-            path += f"{self._counters_of(parent_path).sequence:010d}"
+            path += str(self._counters_of(parent_path).sequence).zfill(10)
         _validate(path)
         if (old := self._node(path)) is not None:
             if old.acl != PUBLISHED_ACL or old.version < PUBLISHED_VERSION or not self._session_id:
@@ -193,7 +198,7 @@ class TreeTransaction:
             key = self._keys.owner(self._session_id)
             if self._pending.newest(key) is None:
                 self._writes.append((key, b"", None))
-        return OpResult(0, path, stat_of(node, Counters(0, 0, 0)))
+        return self._result(path, node, path)
 
     def _delete(self, operation: Delete) -> OpResult:
         path = operation.path
@@ -325,10 +330,11 @@ class TreeTransaction:
         self._changed_counters[path] = True
         return counters
 
-    def _result(self, path: str, node: NodeRecord) -> OpResult:
+    def _result(self, path: str, node: NodeRecord, created: str = "") -> OpResult:
         if not self._pending.needs_response:
             return _OK
-        return OpResult(0, "", stat_of(node, self._counters_of(path)))
+        stat = stat_of(node, Counters(0, 0, 0) if created else self._counters_of(path))
+        return cast("OpResult", new_tuple(OpResult, (0, created, stat)))
 
     def _put(self, path: str, node: NodeRecord) -> None:
         value = node_value(node, self._zxid)
