@@ -242,10 +242,11 @@ def _keys_stay_on_old_leases() -> Patches:
 
     def keep_old_lease(
         self: PendingState, key: bytes, value: bytes, lease: int, before: Version | None
-    ) -> None:
-        put(self, key, value, lease, before)
+    ) -> Version:
+        written = put(self, key, value, lease, before)
         if before is not None and before.lease and before.lease != lease:
             self.txn.put(LEASE_KEYS, lease_id(before.lease) + key, b"")
+        return written
 
     return [patch.object(PendingState, "put", keep_old_lease)]
 
