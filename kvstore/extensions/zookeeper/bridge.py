@@ -19,6 +19,7 @@ from kvstore.extensions.zookeeper.bridge_nodes import BridgeContext
 from kvstore.extensions.zookeeper.bridge_ownership import Ownership
 from kvstore.extensions.zookeeper.bridge_publisher import Publisher
 from kvstore.extensions.zookeeper.bridge_registrar import Registrar
+from kvstore.extensions.zookeeper.model import DUBBO_PATH
 
 if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.tree import Tree
@@ -48,7 +49,7 @@ class Bridge:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Reconciles in the background."""
-        unsubscribe = self._context.tree.subscribe(self._nodes_changed)
+        unsubscribe = self._context.tree.subscribe(self._nodes_changed, self._is_relevant)
         subscription = self._context.catalog.subscribe(self._instances_changed)
         self._reload()
         tasks = [asyncio.create_task(self._run(each)) for each in self._reconcilers]
@@ -64,6 +65,11 @@ class Bridge:
     def _reload(self) -> None:
         for reconciler in self._reconcilers:
             reconciler.reload()
+
+    def _is_relevant(self, path: str) -> bool:
+        """Includes the ancestors of the services, whose deletion can unblock a rejected node."""
+        base = self._context.services_path
+        return path.startswith((base, DUBBO_PATH)) or base.startswith(path)
 
     def _nodes_changed(self, events: Sequence[NodeEvent] | None) -> None:
         if events is None:
