@@ -87,7 +87,7 @@ def list_children(reader: Reader, tree: TreeView, request: messages.GetChildren)
     for at in range(0, len(names), _SLICE_NAMES):
         if at:
             yield
-        parts.append(b"".join(map(jute.string_body, names[at : at + _SLICE_NAMES])))
+        parts.append(jute.strings_body(names[at : at + _SLICE_NAMES]))
     if request.with_stat:
         parts.append(jute.stat_body(node.stat))
     return b"".join(parts)
