@@ -35,6 +35,7 @@ from kvstore.extensions.zookeeper.messages import (
     WhoAmI,
     Write,
 )
+from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
     Acl,
@@ -47,7 +48,6 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     Stat,
-    new_tuple,
 )
 
 _INT: Final = struct.Struct(">i")

@@ -16,7 +16,7 @@ from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, keys_under, range_end_of
+from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of
 from kvstore.store.statemachine.znodes.payloads import (
     CloseSession,
     MoveSession,
@@ -26,7 +26,7 @@ from kvstore.store.statemachine.znodes.payloads import (
     read_payload,
     write_cost,
 )
-from kvstore.store.statemachine.znodes.records import read_session, session_value
+from kvstore.store.statemachine.znodes.records import new_tuple, read_session, session_value
 from kvstore.store.statemachine.znodes.transaction import WRITE_BYTES_MAX, TreeTransaction
 from kvstore.store.statemachine.znodes.types import (
     SUPER,
@@ -36,7 +36,6 @@ from kvstore.store.statemachine.znodes.types import (
     OpResult,
     Outcome,
     ZnodeError,
-    new_tuple,
 )
 
 _SLICE_OPERATIONS: Final = 128
@@ -46,7 +45,7 @@ _SLICE_WORK: Final = 1024 * 1024
 def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
     """Applies a command and returns its outcomes (see `read_outcomes`)."""
     request = read_payload(payload)
-    keys = keys_under(request.prefix)
+    keys = Keys(request.prefix)
     permissions = pending.permissions
     if permissions is not None:
         check = permissions.write if isinstance(request, Writes) else permissions.read
@@ -78,9 +77,7 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
     full = any(alarm == AlarmType.NOSPACE for _, alarm in pending.state.alarms)
     outcomes: list[Outcome] = []
     spent = work = staged_bytes = 0
-    _, session_id, _, time_ms, identities, writes = request
-    transaction = TreeTransaction(pending, keys, session_id, identities, time_ms)
-    for at, operations in enumerate(writes, 1):
+    for at, operations in enumerate(request.writes, 1):
         if staged_bytes >= WRITE_BYTES_MAX:
             break
         pending.finish_request()
@@ -88,17 +85,17 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
             spent = work = 0
             yield
         spent += len(operations)
-        if at > 1:
-            transaction.begin()
+        transaction = TreeTransaction(
+            pending, keys, request.session_id, request.identities, request.time_ms
+        )
         code, results = yield from _execute(transaction, operations, full)
         work += transaction.work
         staged_bytes += transaction.staged_bytes
         if not code:
             for _ in transaction.store():
-                if at == len(writes):
+                if at == len(request.writes):
                     yield
-        if pending.needs_response:
-            outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
+        outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes
 
 

@@ -13,7 +13,6 @@ The depth makes the children of a node a key range that excludes their descendan
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from typing import Final
 
 from kvstore.store.statemachine.tables import prefix_end
@@ -101,9 +100,6 @@ class Keys:
     def owned_by(self, session_id: int) -> bytes:
         """Returns the prefix that precedes the paths of a session's ephemeral nodes."""
         return self.ephemerals + _hex(session_id)
-
-
-keys_under: Final = lru_cache(maxsize=4)(Keys)
 
 
 def _hex(session_id: int) -> bytes:

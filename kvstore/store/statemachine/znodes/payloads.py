@@ -13,6 +13,7 @@ import msgpack
 
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
+from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
     Acl,
@@ -28,7 +29,6 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     Stat,
-    new_tuple,
 )
 
 

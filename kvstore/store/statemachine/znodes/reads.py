@@ -12,10 +12,10 @@ from kvstore.store.statemachine.results import DELETE, PUT, Change
 from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.znodes.acls import masked, permits, require
 from kvstore.store.statemachine.znodes.paths import (
+    Keys,
     decoded_path,
     depth_of,
     is_valid,
-    keys_under,
     parent_of,
     parsed_session_id,
     range_end_of,
@@ -53,7 +53,7 @@ _SLICE_NAMES: Final = 2048
 
 def node_events(prefix: bytes, change: Change) -> list[NodeEvent]:
     """Returns the node events of a store event, in ZooKeeper's order."""
-    path = keys_under(prefix).path_of(change.key)
+    path = Keys(prefix).path_of(change.key)
     if path is None:
         return []
     zxid = change.revision
@@ -76,7 +76,7 @@ def changed_session(prefix: bytes, change: Change) -> int:
 
     Unless the session has ended, the event's revision is its new epoch.
     """
-    sessions = keys_under(prefix).sessions
+    sessions = Keys(prefix).sessions
     return parsed_session_id(change.key[len(sessions) :]) if change.key.startswith(sessions) else 0
 
 
@@ -91,7 +91,7 @@ class TreeView:
 
     def __init__(self, view: StateView, prefix: bytes) -> None:
         self._view = view
-        self._keys = keys_under(prefix)
+        self._keys = Keys(prefix)
         self._acls: dict[tuple[str, bytes], tuple[Acl, ...]] = {}
 
     @property

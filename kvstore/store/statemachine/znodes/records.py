@@ -7,9 +7,7 @@ node's key is the data of a persistent node with an open ACL, and foreign counte
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import msgpack
 
@@ -35,7 +33,8 @@ _COUNTERS: Final = struct.Struct(">4sii")
 _SESSION: Final = struct.Struct(">4si")
 _THIS_REVISION: Final = -1
 """The stored mzxid of a put that changed the data."""
-_new_stat: Final = cast("Callable[[Iterable[int]], Stat]", partial(tuple.__new__, Stat))
+new_tuple: Final[Any] = tuple.__new__
+"""Builds a named tuple from its class and all its fields, without running Python code."""
 
 
 class NodeRecord:
@@ -108,7 +107,7 @@ def stat_of(node: NodeRecord, counters: Counters) -> Stat:
         counters.children,
         counters.pzxid or node.czxid,
     )
-    return _new_stat(fields)
+    return cast("Stat", new_tuple(Stat, fields))
 
 
 def is_due(node: NodeRecord, counters: Counters, time_ms: int) -> bool:

@@ -29,6 +29,7 @@ from kvstore.store.statemachine.znodes.records import (
     counters_value,
     int32,
     is_due,
+    new_tuple,
     node_value,
     read_counters,
     read_node,
@@ -53,7 +54,6 @@ from kvstore.store.statemachine.znodes.types import (
     SetAcl,
     SetData,
     ZnodeError,
-    new_tuple,
 )
 
 WRITE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -66,7 +66,7 @@ _SEQUENTIAL_MODES: Final = (2, 3, 6)
 _TTL_MAX_MS: Final = 2**40 - 1
 _SLICE_WRITES: Final = 256
 _ACL_ENTRY_WORK: Final = 1024
-_CACHED_ACL_CHARS: Final = 192
+_CACHED_ACL_BYTES: Final = 512
 _OK: Final = OpResult(0)
 
 
@@ -90,11 +90,7 @@ class TreeTransaction:
         # Older versions log `x509` identities too, and ignore them.
         self._identities = [each for each in identities if each.scheme not in self._disabled]
         self._time_ms = time_ms
-        self.begin()
-
-    def begin(self) -> None:
-        """Starts a revision, and discards what was staged."""
-        self._zxid = self._pending.revision + 1
+        self._zxid = pending.revision + 1
         self._owner_marked = False
         self.staged_bytes = 0
         """The size of the node values to store."""
@@ -154,7 +150,6 @@ class TreeTransaction:
         pending, writes = self._pending, self._writes
         for path, exists in self._changed_counters.items():
             counters = self._counters[path]
-            counters.children = min(counters.children, 0x7FFFFFFF)
             value = counters_value(counters) if exists else None
             writes.append((self._keys.counters(path), value, counters))
         for at, (key, value, record) in enumerate(writes, 1):
@@ -227,10 +222,9 @@ class TreeTransaction:
         acl = resolved(operation.acl, self._identities, self._disabled)
         node = self._existing(path)
         self._require(node.acl, Perm.ADMIN)
-        aversion = _next_version(node.aversion, operation.version)
-        if path not in self._staged:
+        if path not in self._staged:  # Reads a copy with the data.
             node = self._read(path, self._pending.newest(self._keys.node(path))) or node
-        node.acl, node.aversion = acl, aversion
+        node.acl, node.aversion = acl, _next_version(node.aversion, operation.version)
         self._put(path, node)
         return self._result(path, node)
 
@@ -317,8 +311,8 @@ class TreeTransaction:
         counters = self._counters.get(path)
         if counters is None:
             version = self._pending.newest(self._keys.counters(path))
-            if version is not None and isinstance(cached := version.decoded, Counters):
-                counters = Counters(cached.sequence, cached.children, cached.pzxid)
+            if version is not None and isinstance(last := version.decoded, Counters):
+                counters = Counters(last.sequence, min(last.children, 0x7FFFFFFF), last.pzxid)
             else:
                 counters = read_counters(path, self._pending.stored(version) if version else None)
             self._counters[path] = counters
@@ -377,10 +371,8 @@ class TreeTransaction:
 
 
 def _cacheable(path: str, node: NodeRecord) -> NodeRecord | None:
-    is_small = node.acl is OPEN_ACL or (
-        len(node.acl) < 4 and len(str(node.acl)) < _CACHED_ACL_CHARS
-    )
-    return node if is_small and path not in BUILT_IN else None
+    size = 0 if node.acl is OPEN_ACL else sum([160 + len(a.scheme) + len(a.id) for a in node.acl])
+    return node if size <= _CACHED_ACL_BYTES and path not in BUILT_IN else None
 
 
 def _validate(path: str) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 ANY_VERSION: Final = -1
-new_tuple: Final[Any] = tuple.__new__
-"""Builds a named tuple from its class and all its fields, without running Python code."""
 
 
 class Code(IntEnum):
