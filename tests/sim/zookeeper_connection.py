@@ -102,3 +102,6 @@ class _Client:
 
     def __init__(self, connection: Connection) -> None:
         self.send = self.close = connection.to_client
+
+    def flush(self) -> None:
+        """Nothing is buffered."""

@@ -57,6 +57,9 @@ class Client(Protocol):
 
     def send(self, data: bytes) -> None: ...
 
+    def flush(self) -> None:
+        """Sends what is buffered now, instead of after this event loop iteration."""
+
     def close(self) -> None:
         """Closes the connection after sending what is buffered."""
 

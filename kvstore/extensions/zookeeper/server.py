@@ -129,6 +129,9 @@ class ZooKeeperServer:
                         permitted[session] = permits(acl, Perm.READ, session.identities)
                     if permitted[session] and session.client.may_read:
                         session.deliver(event.zxid, frame)
+        if len(triggered) == len(watchers) == 1:
+            # There is nothing to batch, and the next holder of a lock waits for this event.
+            watchers[0].client.flush()
 
     def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:
         session = self.sessions.get(session_id)

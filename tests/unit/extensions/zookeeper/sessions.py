@@ -40,6 +40,9 @@ class FakeClient:
         assert not self.closed
         self.frames.append(data[4:])
 
+    def flush(self) -> None:
+        """Nothing is buffered."""
+
     def close(self) -> None:
         self.closed = True
 
