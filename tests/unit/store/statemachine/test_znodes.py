@@ -117,6 +117,23 @@ def test_events_counters_and_indexes_agree_with_the_tree(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
+def test_results_do_not_depend_on_cached_nodes(seed: int) -> None:
+    rng, bench, restarting = random.Random(seed), new_bench(), new_bench()
+    paths = ["/", "/a", "/b", "/a/a", "/zookeeper"]
+    for step in range(200):
+        payload, path = random_payload(rng, paths, step), rng.choice(paths)
+        if step % 2:
+            acl = rng.choice((OPEN_ACL, OPEN_ACL + READ_ACL, READ_ACL))
+            imported = znodes.Import(path, b"i", acl, 1, 2, 3, 4, step)
+            choices = SetAcl(path, acl), SetData(path, b"s"), imported, Check("/missing")
+            payload = znodes.write_payload(PREFIX, step, 0, znodes.SUPER, rng.choices(choices, k=2))
+        restarting.reopen()
+        results = [each.apply(payload, CommandKind.ZNODES) for each in (bench, restarting)]
+        assert results[0] == results[1]
+        assert bench.range(PREFIX, b"\0").kvs == restarting.range(PREFIX, b"\0").kvs
+
+
+@pytest.mark.parametrize("seed", range(2))
 def test_members_agree_although_an_etcd_client_changes_the_keys(seed: int) -> None:
     rng, bench, follower = random.Random(seed), new_bench(), new_bench()
     log, paths = [], ["/"]
