@@ -54,6 +54,8 @@ class ZooKeeperServer:
         """The connections that own a session, by its ID."""
         self.disconnected: list[Session] = []
         """The connections closed since the last tick whose last request still needs a renewal."""
+        self.unqueued_read_s = 0.0
+        """The time spent on reads that bypassed the member's read queue since one last used it."""
         self._node = node
         self._leader_seen_at = -float("inf")
         self._tasks: list[asyncio.Task[None]] = []
@@ -63,7 +65,7 @@ class ZooKeeperServer:
         tree, settings = self.tree, self.settings
         tree.on_session = self._session_changed
         tree.on_caught_up = self._resume
-        tree.subscribe(self._deliver)
+        tree.subscribe(self._deliver, self.watches.may_trigger)
         is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
         tree.start(with_security=bool(is_secured))
         self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
@@ -114,7 +116,7 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
-        with self._node.machine.view() as view:
+        with self._node.machine.peek() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.
             readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}
@@ -127,6 +129,9 @@ class ZooKeeperServer:
                         permitted[session] = permits(acl, Perm.READ, session.identities)
                     if permitted[session] and session.client.may_read:
                         session.deliver(event.zxid, frame)
+        if len(triggered) == len(watchers) == 1:
+            # There is nothing to batch, and the next holder of a lock waits for this event.
+            watchers[0].client.flush()
 
     def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:
         session = self.sessions.get(session_id)

@@ -238,11 +238,18 @@ class PendingState:
                 self._versions.clear()
             self._versions[key] = version
 
+    def remember(self, key: bytes, version: Version) -> None:
+        """Caches the live version of `key` for `newest`."""
+        if len(key) <= VERSION_KEY_BYTES:
+            if len(self._versions) >= VERSION_CACHE_ENTRIES:
+                self._versions.clear()
+            self._versions[key] = version
+
     def stored(self, version: Version) -> bytes:
         """Returns the encoded KeyValue of a live version."""
         return stored(self.txn, version)
 
-    def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> None:
+    def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> Version:
         """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
@@ -273,6 +280,7 @@ class PendingState:
             self.journal.append(main, sub, PUT, key, value)
         if self._should_list(1):
             self.changes.append(new_change((main, sub, PUT, key, kv, version == 1, lease)))
+        return written
 
     def delete(self, key: bytes, lease: int) -> None:
         """Deletes an existing key that is attached to `lease` (0 for none)."""

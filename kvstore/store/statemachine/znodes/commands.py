@@ -26,7 +26,7 @@ from kvstore.store.statemachine.znodes.payloads import (
     read_payload,
     write_cost,
 )
-from kvstore.store.statemachine.znodes.records import read_session, session_value
+from kvstore.store.statemachine.znodes.records import new_tuple, read_session, session_value
 from kvstore.store.statemachine.znodes.transaction import WRITE_BYTES_MAX, TreeTransaction
 from kvstore.store.statemachine.znodes.types import (
     SUPER,
@@ -95,7 +95,7 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
             for _ in transaction.store():
                 if at == len(request.writes):
                     yield
-        outcomes.append(Outcome(code, results, pending.reading_revision))
+        outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes
 
 

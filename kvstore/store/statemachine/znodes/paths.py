@@ -24,6 +24,8 @@ _SESSION_ID: Final = re.compile(rb"[0-9a-f]{16}")
 
 def is_valid(path: str) -> bool:
     """Returns whether ZooKeeper allows a path."""
+    if path.isascii() and "/." not in path and "//" not in path and not path.endswith("/"):
+        return path.startswith("/") and path.isprintable()  # Much faster than the pattern.
     return path == "/" or (path.startswith("/") and _INVALID.search(path) is None)
 
 
@@ -70,7 +72,7 @@ class Keys:
 
     def node(self, path: str) -> bytes:
         """Returns the key of a node."""
-        return self.nodes + f"{depth_of(path)}{path}".encode(errors="surrogatepass")
+        return self.nodes + f"{depth_of(path)}{path}".encode("utf-8", "surrogatepass")
 
     def path_of(self, key: bytes) -> str | None:
         """Returns the path of the node that a key stores, or None."""
