@@ -163,7 +163,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             fields = json.loads(path.read_bytes())
             if "plan" in fields:
                 generated.append(fields)
-            elif fields["suite"] in ranking.SUITES:
+            elif fields["suite"] == "requests":
                 requests.append(Document.from_json(fields))
             else:
                 comparisons.append(Document.from_json(fields))

@@ -10,14 +10,11 @@ import argparse
 import itertools
 import sys
 
-from benchmarks import consul_requests
 from benchmarks.comparison.session import Session, main, parser_of
-from benchmarks.discovery.contenders import CONSUL
-from benchmarks.requests import etcd, ranking, registry, zookeeper
-from benchmarks.sides import version_of
+from benchmarks.requests import consul, etcd, ranking, registry, zookeeper
 
 APIS = {
-    "consul": [row.name for row in consul_requests.ROWS],
+    "consul": [row.name for row in consul.ROWS],
     "etcd": list(etcd.ROWS),
     "zookeeper": list(zookeeper.ROWS),
     "eureka": list(registry.EUREKA_ROWS),
@@ -25,16 +22,9 @@ APIS = {
 }
 
 
-def _consul(session: Session) -> None:
-    if not session.alone:
-        session.document.versions["consul"] = ".".join(map(str, version_of(CONSUL.banner())))
-    for size, auth in itertools.product(session.options.sizes, session.options.auth):
-        consul_requests._measure(session, size, auth == "on")
-
-
 def run(session: Session) -> None:
     for rows, measure in (
-        (APIS["consul"], _consul),
+        (APIS["consul"], consul.run),
         (etcd.ROWS, etcd.run),
         (zookeeper.ROWS, zookeeper.run),
         (registry.ROWS, registry.run),

@@ -10,7 +10,6 @@ from benchmarks.comparison.results import Document, Result
 from benchmarks.comparison.tables import describe_host, table, wrapped
 from tests.support.builds import BUILDS
 
-SUITES = ("requests", "consul_requests")
 _PEERS = {"consul": "Consul", "etcd": "etcd", "zookeeper": "ZooKeeper"}
 _MISSING = "–"
 

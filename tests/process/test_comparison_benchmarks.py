@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.comparison.results import Document
-from benchmarks.consul_requests import ROWS
 from benchmarks.requests.__main__ import APIS
 from tests.support.builds import ROOT
 from tests.support.tools import require
@@ -41,22 +40,21 @@ def test_discovery(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_consul_requests(tmp_path: Path) -> None:
-    for program in ("consul", "wrk"):
-        require(program)
-    rows = measured("consul_requests", tmp_path, "--instances=200", "--acl=on")
-    assert rows == {row.name: {"source", "consul"} for row in ROWS}
-
-
 @pytest.mark.parametrize(
     ("api", "programs"),
-    [("etcd", ["etcd", "wrk"]), ("zookeeper", ["java"]), ("eureka", ["wrk"]), ("native", ["wrk"])],
+    [
+        ("consul", ["consul", "wrk"]),
+        ("etcd", ["etcd", "wrk"]),
+        ("zookeeper", ["java"]),
+        ("eureka", ["wrk"]),
+        ("native", ["wrk"]),
+    ],
 )
 def test_requests(api: str, programs: list[str], tmp_path: Path) -> None:
     for program in programs:
         require(program)
     rows = measured("requests", tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
-    assert rows == dict.fromkeys(APIS[api], {"source"} | {api} & {"etcd", "zookeeper"})
+    assert rows == dict.fromkeys(APIS[api], {"source"} | {api} & {"consul", "etcd", "zookeeper"})
 
 
 def test_etcd_tool(tmp_path: Path) -> None:

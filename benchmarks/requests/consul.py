@@ -1,7 +1,4 @@
-"""Compares the common requests of Consul's clients with Consul, and prints the worst rows first.
-
-Each row runs at two catalog sizes, with and without an ACL token, which takes about half an hour.
-"""
+"""The requests of Consul's common clients, compared with Consul."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ import contextlib
 import http.client
 import itertools
 import json
-import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
@@ -23,7 +19,7 @@ from typing import NamedTuple
 
 from benchmarks.comparison.processes import InvalidRunError, cpu_s
 from benchmarks.comparison.results import Result, Run
-from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.comparison.session import Session
 from benchmarks.discovery import contenders
 from benchmarks.discovery.catalog import INSTANCES, Catalog, call
 from benchmarks.discovery.contenders import CONSUL, Contender
@@ -209,23 +205,5 @@ def _measure(session: Session, instances: int, acl: bool) -> None:
 def run(session: Session) -> None:
     if not session.alone:
         session.document.versions["consul"] = ".".join(map(str, version_of(CONSUL.banner())))
-    for instances, acl in itertools.product(session.options.instances, session.options.acl):
+    for instances, acl in itertools.product(session.options.sizes, session.options.auth):
         _measure(session, instances, acl == "on")
-    ranked = [
-        (median(ratios), result.name, result.title, build)
-        for result in session.document.results
-        for build in session.builds
-        if (ratios := result.ratios(build, "consul"))
-    ]
-    for ratio, name, title, build in sorted(ranked):
-        print(f"{ratio:7.2f} x Consul  {name:20} {title}, {build}")
-
-
-if __name__ == "__main__":
-    _parser = parser_of("consul_requests", __doc__, [row.name for row in ROWS], seconds=1)
-    _parser.add_argument("--instances", type=int, nargs="+", default=(5000, 50_000))
-    _parser.add_argument("--acl", choices=("off", "on"), nargs="+", default=("off", "on"))
-    _parser.add_argument(
-        "--follower", action="store_true", help="send to a follower, not the leader"
-    )
-    sys.exit(main("consul_requests", _parser.parse_args(), run))
