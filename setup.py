@@ -32,7 +32,7 @@ COMPILED = {
     ),
     "kvstore/store/statemachine": (
         "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
-        "leases key_counts machine mvcc overwritten range_cache ranges results tables txn view "
+        "leases folder_cache key_counts machine mvcc overwritten range_cache ranges results tables txn view "
         "wire"
     ),
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
@@ -59,7 +59,7 @@ COMPILED = {
     "lifecycle liveness lookups response_cache selection service write_path",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
-    "kvstore/extensions/zookeeper": "jute pipeline reads session watches",
+    "kvstore/extensions/zookeeper": "jute pipeline reads session tree watches",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.

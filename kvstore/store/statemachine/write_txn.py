@@ -238,13 +238,6 @@ class PendingState:
                 self._versions.clear()
             self._versions[key] = version
 
-    def remember(self, key: bytes, version: Version) -> None:
-        """Caches the live version of `key` for `newest`."""
-        if len(key) <= VERSION_KEY_BYTES:
-            if len(self._versions) >= VERSION_CACHE_ENTRIES:
-                self._versions.clear()
-            self._versions[key] = version
-
     def stored(self, version: Version) -> bytes:
         """Returns the encoded KeyValue of a live version."""
         return stored(self.txn, version)
