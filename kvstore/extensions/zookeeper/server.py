@@ -54,8 +54,6 @@ class ZooKeeperServer:
         """The connections that own a session, by its ID."""
         self.disconnected: list[Session] = []
         """The connections closed since the last tick whose last request still needs a renewal."""
-        self.unqueued_read_s = 0.0
-        """The time spent on reads that bypassed the member's read queue since one last used it."""
         self._node = node
         self._leader_seen_at = -float("inf")
         self._tasks: list[asyncio.Task[None]] = []

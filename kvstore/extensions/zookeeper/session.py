@@ -116,7 +116,6 @@ class SessionHost(Protocol):
     connections: dict[Session, None]
     sessions: dict[int, Session]
     disconnected: list[Session]
-    unqueued_read_s: float
     min_timeout_ms: int
     max_timeout_ms: int
 
@@ -352,7 +351,7 @@ class Session(Pipeline):
             self._spawn(self._deny(self._node.users.state))
         elif kind in SCANS:
             self._spawn(self._scan(request))
-        elif kind is Sync or not self._read_now():
+        else:
             self._read(synced=kind is Sync)
 
     async def _deny(self, auth: AuthState) -> None:
@@ -380,31 +379,9 @@ class Session(Pipeline):
         self._respond(Code.UNIMPLEMENTED, zxid=0)
         self.close(f"request type {opcode} is not supported")
 
-    def _read_now(self) -> bool:
-        """Executes a lone read without waiting for the member's next turn, if that is possible.
-
-        After one time slice of such reads, all sessions use the queue until it has run.
-        """
-        host, core = self._host, self._node.runtime.core
-        if len(self._queue) > 1 or host.unqueued_read_s >= SLICE_S:
-            return False
-        if self._node.stopped or core.jobs.paused:
-            return False
-        began = core.clock()
-        try:
-            with core.machine.peek() as view:
-                # Otherwise, the events of the latest changes have yet to be sent.
-                if view.revision == self._tree.revision:
-                    self._execute_reads(TreeView(view, self._tree.prefix))
-        except LongReadError:
-            self._spawn(self._scan(self._queue[0][1]))
-        host.unqueued_read_s += core.clock() - began
-        return self._busy or not self._queue
-
     def _read(self, *, synced: bool) -> None:
         def execute(view: StateView) -> Job[bool]:
             yield from ()
-            self._host.unqueued_read_s = 0.0
             try:
                 if not self._tree.behind and self.client.may_read:
                     self._execute_reads(TreeView(view, self._tree.prefix))

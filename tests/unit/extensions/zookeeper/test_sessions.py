@@ -417,24 +417,3 @@ async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path)
         assert [(await client.call(remove)).error for _ in range(2)] == [0, -121]
         await server.tree.write([Delete("/a/b")])
         assert not client.frames
-
-
-@on_leaping_loop
-async def test_lone_reads_bypass_the_queue_for_one_time_slice(tmp_path: Path) -> None:
-    async with serving(tmp_path, "a") as (_, (server,)):
-        client, core = await FakeClient(server).connect(), server.tree.node.runtime.core
-        await client.call(zk.create("/a", b"1"))
-
-        async def is_immediate() -> bool:
-            client.pipeline(zk.get_data("/a"))
-            responded = bool(client.frames)
-            core.jobs.paused = False
-            assert (await client.receive(1))[0].buffer() == b"1"
-            return responded
-
-        assert await is_immediate()
-        core.jobs.paused = True
-        assert not await is_immediate()
-        server.unqueued_read_s = 1.0
-        assert not await is_immediate()
-        assert await is_immediate()
