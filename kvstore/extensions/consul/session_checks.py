@@ -64,8 +64,10 @@ class SessionChecks:
         """A task for each session that depends on the catalog, by the session's key."""
 
     async def admit(self, session: Session) -> Session:
-        """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass."""
-        await self._catalog.catch_up()
+        """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass.
+
+        This member must have just applied the grant of its lease, and thus every earlier change.
+        """
         await self._refresh()
         session = session._replace(node_created=self._node_created(session.node))
         if failure := self._failure(session):

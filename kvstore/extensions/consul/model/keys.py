@@ -34,6 +34,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from kvstore.base import fast_json
 from kvstore.base.go_values import json_object
 
 # ---- keys ----------------------------------------------------------------------------------------
@@ -176,6 +177,7 @@ RELEASE: Final = "release"
 DELETE: Final = "delete"
 """Session behaviors: what happens to a session's keys when it is invalidated."""
 
+_COMPACT: Final = json.JSONEncoder(separators=(",", ":"))
 _LEASE_BITS: Final = 64
 _USUAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CACHED_SESSION_BYTES_MAX: Final = 1024
@@ -209,7 +211,7 @@ class Session(NamedTuple):
         fields = self._json_fields()
         if self.node_created:
             fields["NodeCreateIndex"] = self.node_created
-        return json.dumps(fields, separators=(",", ":")).encode()
+        return _COMPACT.encode(fields).encode()
 
     def to_json(self, revision: int) -> dict[str, Any]:
         """Returns the JSON representation for Consul clients. Sessions are immutable."""
@@ -232,7 +234,7 @@ class Session(NamedTuple):
     def read(cls, value: bytes) -> Session | None:
         """Parses the output of `stored`. Returns None if the value is malformed."""
         try:
-            fields = json.loads(value)
+            fields = fast_json.loads(value)
             return cls(
                 _of(str, fields, "ID"),
                 _of(str, fields, "Name"),
