@@ -57,6 +57,11 @@ __all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Servic
 
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
+_PREFIXES: Final = (
+    *(names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.SELF_PRESERVATION_PREFIX),
+    *(names.CHECKERS_PREFIX, names.TLS_CHECKERS_PREFIX, names.EXTENDED_CHECKERS_PREFIX),
+    names.NAMESPACES_PREFIX,
+)
 _ROOT_END: Final = b"/kvstore0"
 _NO_TABLE: Final = KeyTable(TableSpec(b""))
 
@@ -67,6 +72,7 @@ class Catalog:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._specs: list[TableSpec] = [spec for each in declared("tables") for spec in each]
+        self._prefixes = (*_PREFIXES, *(spec.prefix for spec in self._specs))
         self._content = _Content(self._specs)
         self._loading = False
         self._reload_pending = False
@@ -291,7 +297,7 @@ class Catalog:
             # Track the revision, so that it stays correct if this content is served during a
             # reload.
             self._content.revision = max(self._content.revision, changes[-1].revision)
-        ours = [change for change in changes if change.key.startswith(_ROOT)]
+        ours = [change for change in changes if change.key.startswith(self._prefixes)]
         if self._loading:
             self._buffer += ours
         elif ours:
