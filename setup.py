@@ -36,7 +36,7 @@ COMPILED = {
         "wire"
     ),
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
-    "kvstore/store/statemachine/znodes": "commands paths payloads records transaction",
+    "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
@@ -59,7 +59,7 @@ COMPILED = {
     "lifecycle liveness lookups response_cache selection service write_path",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
-    "kvstore/extensions/zookeeper": "jute pipeline reads session tree watches",
+    "kvstore/extensions/zookeeper": "jute pipeline reads session watches",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
@@ -134,6 +134,8 @@ class BuildInParallel(build_ext):
         options["output_dir"] = os.path.join(options["output_dir"], mark)
         if len(sources) == 1:
             return [self._compile_one(sources[0], options)]
+        # Without this, every call from one module to another goes through the linker's table.
+        options["extra_postargs"] = [*options["extra_postargs"], "-fvisibility=hidden"]
         options["extra_postargs"] = [*options["extra_postargs"], *self._read_headers(options)]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
             # Start with the largest files, so that all cores stay busy until the end.
