@@ -1,7 +1,7 @@
 """Catalog queries: the instances of a service, and the list of services.
 
 A service can have 10,000 instances, and parsing one takes 10 to 30 µs. Entries are immutable, so a
-lookup captures them atomically and then parses them in time slices.
+query captures them atomically and then parses them in time slices.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvstore.model.names import ServiceName, service_prefix
 from kvstore.model.routability import StandbyRule, routable
-from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord, Service
+from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.limits import READING_SLICE_INSTANCES
 from kvstore.registry.selection import Selection
 
@@ -97,31 +97,34 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
 
 
 async def summarize(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
-    """Returns summaries of the matching services, sorted by name."""
+    """Returns summaries of the matching services as of the call, sorted by name."""
     await catalog.wait_ready()
-    summaries: list[Summary] = []
+    names, records = catalog.service_names(namespace, prefix), catalog.self_preservation
+    summaries: list[Any] = [catalog.services[name].summary for name in names]
+    outdated = [
+        (at, catalog.services[name], catalog.entries(name), records.get(name))
+        for at, name in enumerate(names)
+        if summaries[at] is None or summaries[at].self_preservation is not records.get(name)
+    ]
     work = 0
-    for name in catalog.service_names(namespace, prefix):
-        service = catalog.service(name)
-        if service is None:
-            continue
-        summary: Summary | None = service.summary
-        if summary is None or summary.self_preservation is not catalog.self_preservation.get(name):
-            await read_entries(catalog.entries(name))
-            summary = service.summary = _summary(service, catalog.self_preservation.get(name))
-            work += len(service.entries)
-        summaries.append(summary)
-        if work >= READING_SLICE_INSTANCES or len(summaries) % READING_SLICE_INSTANCES == 0:
+    for at, service, entries, record in outdated:
+        await read_entries(entries)
+        summaries[at] = _summary(service.name, entries, record)
+        if entries == list(service.entries.values()):
+            service.summary = summaries[at]
+        if (work := work + len(entries)) >= READING_SLICE_INSTANCES:
             work = 0
             await asyncio.sleep(0)
     return summaries
 
 
-def _summary(service: Service, self_preservation: SelfPreservationRecord | None) -> Summary:
-    found = list(service.instances())
+def _summary(
+    name: ServiceName, entries: list[CatalogEntry], self_preservation: SelfPreservationRecord | None
+) -> Summary:
+    found = [entry.instance for entry in entries if entry.instance is not None]
     return Summary(
-        service.name,
-        max((entry.revision for entry in service.entries.values()), default=0),
+        name,
+        max((entry.revision for entry in entries), default=0),
         len(found),
         len(routable([each for each in found if each.routable])),
         sum(each.stale for each in found),

@@ -386,3 +386,19 @@ async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> No
         await deregister(node, InstanceName("team", "pay", "one"))
         assert not catalog.knows_namespace("team")
         assert catalog.service_names("", "pay") == [PAYMENT]
+
+
+@on_leaping_loop
+async def test_service_list_is_of_one_revision(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        catalog, node, many = registry.catalog, registry.node, limits.READING_SLICE_INSTANCES
+        await register(node, *(payment(each, ttl_s=600) for each in range(many)))
+        await put(node, b"/kvstore/services/default/x/one", VALUE)
+        await put(node, b"/kvstore/services/default/y/one", VALUE)
+        listing = summarize(catalog, "", "")
+        listing.send(None)  # runs the first time slice
+        await deregister(node, InstanceName("default", "x", "one"))
+        await put(node, b"/kvstore/services/default/y/two", VALUE)
+        assert [each.instances for each in await asyncio.create_task(listing)] == [many, 1, 1]
+        assert [each.instances for each in await summarize(catalog, "", "")] == [many, 2]

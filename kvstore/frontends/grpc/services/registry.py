@@ -243,7 +243,7 @@ class RegistryApi(GrpcService):
         """Returns a summary of each service."""
         registry, namespace, prefix = self._registry, request.namespace, request.prefix
         await registry.require_known_namespace(namespace or DEFAULT_NAMESPACE)
-        header = self.header()  # no summary is older than this
+        header = self.header()  # the summaries are captured before anything yields
 
         async def build() -> tuple[bytes, int]:
             summaries = await registry.services(namespace, prefix)
@@ -253,13 +253,8 @@ class RegistryApi(GrpcService):
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
         invalid_keys = registry.invalid_keys(namespace)
         readable_keys = registry.node.users.readable(call.principal, invalid_keys)
-        rest = pb.ListServicesResponse(
-            header=header,
-            strays=messages.invalid_entry_messages(
-                {key: invalid_keys[key] for key in readable_keys}
-            ),
-        )
-        return serialize(rest) + services
+        invalid = messages.invalid_entry_messages({key: invalid_keys[key] for key in readable_keys})
+        return serialize(pb.ListServicesResponse(header=header, strays=invalid)) + services
 
     @rpc("Explain", learner=True)
     async def explain(self, request: pb.ExplainRequest, _call: Call) -> pb.ExplainResponse:
