@@ -46,7 +46,8 @@ class _Verified:
         self._authenticator, self._caller, self._auth = authenticator, caller, authenticator.auth
         self._acl, self.permissions = acl, permissions
         self.principal: Principal | None = PRINCIPAL.get()
-        self._can_expire = self._auth.enabled and authenticator.can_expire(self.principal)
+        is_checked = self._auth.enabled or self.principal is not None
+        self._can_expire = is_checked and authenticator.can_expire(self.principal)
 
     def is_valid(self) -> bool:
         """Returns whether it still does, and no user, role or token has changed."""
@@ -104,7 +105,8 @@ class HttpAuthenticator:
             if exchange is not None:
                 exchange.is_authorized = None
             caller = CallerInfo({"authorization": token} if token else {}, "", None, user)
-            PRINCIPAL.set(await self._authenticator.wait(caller, acl=acl))
+            identifies = bool(token) or user is not None or self.enabled
+            PRINCIPAL.set(await self._authenticator.wait(caller, acl=acl) if identifies else None)
             verified = _Verified(self._authenticator, caller, acl, self.permissions())
             if verified.principal is not None or not token:
                 self._verified.put(key, verified)

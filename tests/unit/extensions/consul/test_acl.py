@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,9 @@ from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, EtcdError
 from kvstore.extensions.consul.acl import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.pb import rpc_pb2
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine.auth.acl import Access, RuleSet
@@ -297,3 +300,23 @@ async def test_no_request_fails_while_policies_change(tmp_path):
         await asyncio.gather(*map(write, "abc"), *map(change, "bc"))
         await root("a").request("DELETE", f"acl/token/{app.token['AccessorID']}")
         assert [await status(app(each), "GET", "kv/aa") for each in "abc"] == [403] * 3
+
+
+@pytest.mark.parametrize("sends_token", [False, True])
+@on_loop
+async def test_only_a_valid_token_identifies_while_auth_is_disabled(
+    tmp_path, monkeypatch, sends_token
+):
+    """The principal goes into the audit log and into writes, which a later state may authorize."""
+    async with secured(tmp_path) as root:
+        client = await client_with(root, "p", rules("key a write"), ExpirationTTL="1h")
+        await saved(root, f"token/{ANONYMOUS_ID}", Policies=[{"Name": "p"}])
+        await root.users("AuthDisable")
+        authenticator = HttpAuthenticator(root.opened.apis["a"].authenticator)
+        request = SimpleNamespace(transport=None)
+        token = client.token["SecretID"] if sends_token else ""
+        await authenticator.authenticate(request, token, acl=True)
+        assert (PRINCIPAL.get() is not None) == sends_token
+        monkeypatch.setattr(node_of(root), "wall_ms", lambda: 1 << 60)
+        await authenticator.authenticate(request, token, acl=True)
+        assert PRINCIPAL.get() is None
