@@ -201,7 +201,10 @@ class Leases:
             permit_key(node, key)
         elif permitted:
             caller = _Caller(PRINCIPAL.get())
-            return bool(await awaited(partial(node.renewals.renew_if_permitted, lease, caller)))
+            try:
+                return bool(await awaited(partial(node.renewals.renew_if_permitted, lease, caller)))
+            finally:
+                caller.deliverable = False  # a client that has disconnected keeps nothing alive
         return bool(await awaited(lambda done: node.lease_keep_alive(lease, done, permitted)))
 
 

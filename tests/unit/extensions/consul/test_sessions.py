@@ -6,10 +6,15 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.storage import Leases
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.extensions.consul.test_acl import node_of, secured
+from tests.unit.store.node.nodes import until
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 async def session(frontends: Frontends, **fields: Any) -> str:
@@ -205,3 +210,24 @@ async def test_lock_delay_is_checked_before_the_session(tmp_path: Path) -> None:
         assert await write(frontends, f"a?acquire={holder}")
         await frontends.put(f"/v1/session/destroy/{holder}")
         assert not await write(frontends, f"a?acquire={holder}")
+
+
+@on_loop
+async def test_abandoned_renewal_does_not_keep_a_session_alive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with secured(tmp_path) as root:
+        node, forwarded = node_of(root), []
+
+        async def renewable(_principal: object, leases: list[int]) -> list[int]:
+            forwarded.extend(leases)
+            return []
+
+        monkeypatch.setattr(node.users, "check_renewals", lambda *_: None)  # a stalled member
+        monkeypatch.setattr(node.users, "renewable", renewable)
+        abandoned, waiting = (asyncio.create_task(Leases(node).renew(each)) for each in (1, 2))
+        await asyncio.sleep(0)
+        abandoned.cancel()
+        await until(lambda: 2 in forwarded)
+        waiting.cancel()
+        assert 1 not in forwarded
