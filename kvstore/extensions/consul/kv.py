@@ -99,11 +99,15 @@ class KvEndpoints:
         revision, keys = await self._store.names(prefix, separator)
         if not keys and prefix:
             return revision, MISSING
-        if len(keys) <= limits.INDEX_LISTED_KEYS_MAX and not req.has("pretty"):
+        size = sum(len(each) for each in keys)
+        is_short = len(keys) <= limits.INDEX_LISTED_KEYS_MAX
+        if is_short and size <= limits.JOINED_INLINE_BYTES_MAX and not req.has("pretty"):
             body = json_body([key_text(each) for each in keys if each], pretty=False)
             return revision, ConsulResult(body=SharedBody(body))
-        names = [key_text(each) async for each in time_sliced(keys) if each]
-        return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
+        with self._store.read_budget() as charge:
+            charge(size)
+            names = [key_text(each) async for each in time_sliced(keys) if each]
+            return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
 
     # ---- writing -------------------------------------------------------------------------
 

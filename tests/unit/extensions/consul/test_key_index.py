@@ -96,3 +96,16 @@ async def test_responses_equal_those_from_the_store(tmp_path):
 
 def test_values_that_orjson_rejects_are_serialized():
     assert json_body(["\ud800", 2**64], pretty=False) == b'["?",18446744073709551616]'
+
+
+@pytest.mark.patches
+@on_loop
+async def test_long_key_lists_count_against_the_read_budget(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "JOINED_INLINE_BYTES_MAX", 1000)
+    monkeypatch.setattr(limits, "PREFIX_READS_BYTES_MAX", 3000)
+    async with serving(tmp_path) as api:
+        for letter in "ab":
+            await api.put(f"kv/{letter * 2000}")
+        for _ in range(3):
+            assert await api.get("kv/a?keys") == ["a" * 2000]
+            assert "too much data" in (await api.rejected("kv/?keys", method="GET"))[1]
