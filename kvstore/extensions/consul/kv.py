@@ -128,22 +128,24 @@ class KvEndpoints:
         value = await req.body(limits.VALUE_BYTES_MAX)
         if verb == "lock":
             await rule_out_disconnect(req.request)
-        return await self._change(KvOperation(verb, key, value, flags, expected_index, session))
+        return await self._change(
+            req, KvOperation(verb, key, value, flags, expected_index, session)
+        )
 
     async def delete(self, req: ConsulRequest) -> ConsulResult:
         """Deletes one key, or all keys with a prefix."""
         key = _key(req)
         _exclude(req, "recurse", "cas")
         if req.has("recurse"):
-            return await self._change(KvOperation("delete-tree", key))
+            return await self._change(req, KvOperation("delete-tree", key))
         req.require_name("key name")
         if req.has("cas"):
             return await self._change(
-                KvOperation("delete-cas", key, expected_index=_number(req, "cas"))
+                req, KvOperation("delete-cas", key, expected_index=_number(req, "cas"))
             )
-        return await self._change(KvOperation("delete", key))
+        return await self._change(req, KvOperation("delete", key))
 
-    async def _change(self, operation: KvOperation) -> ConsulResult:
+    async def _change(self, req: ConsulRequest, operation: KvOperation) -> ConsulResult:
         """Runs an operation and responds with `true`, or `false` if its precondition failed."""
         _, outcome = await self._store.change((operation,))
         for _, error in outcome.errors:
@@ -152,6 +154,8 @@ class KvEndpoints:
             if isinstance(error, InvalidOperationError):
                 raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {error}")
         note(succeeded=not outcome.errors)
+        if req.has("pretty"):
+            return ConsulResult(not outcome.errors)
         return ConsulResult(body=b"false" if outcome.errors else b"true")
 
 

@@ -180,3 +180,12 @@ async def test_prefix_read_over_budget_is_rejected(tmp_path: Path) -> None:
                 assert (response.status, "narrower prefixes" in response.text) == (429, True)
                 assert len(await read(frontends, "a/?recurse")) == 2
             assert len(await read(frontends, "?keys")) == 3
+
+
+@on_loop
+async def test_pretty_result_of_a_write_ends_with_a_newline(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        assert (await frontends.put("/v1/kv/a?pretty")).body == b"true\n"
+        assert (await frontends.put("/v1/kv/a?pretty&cas=0")).body == b"false\n"
+        assert (await frontends.request("DELETE", "/v1/kv/a?pretty")).body == b"true\n"
+        assert (await frontends.put("/v1/kv/a")).body == b"true"
