@@ -115,3 +115,11 @@ def test_long_description_has_no_relative_links(monkeypatch: pytest.MonkeyPatch)
     assert [to for to in re.findall(r"\]\(([^)]*)\)", text) if not to.startswith("http")] == []
     assert "The Python client also" in text
     assert text.count("\n") == readme.count("\n")
+
+
+def test_development_lock_has_every_runtime_package() -> None:
+    run, dev, build = (
+        set(re.findall(r"(?m)^([\w.-]+)==", (ROOT / f"requirements-{each}.lock").read_text()))
+        for each in ("run", "dev", "build")
+    )
+    assert run and run <= dev | build  # the development lock includes the build lock
