@@ -358,11 +358,12 @@ class _Selector:
         """Applies `accepts` to the selected values. `if_missing` is the final result for a map
         that lacks the selected key."""
         zero = _ZERO_VALUES.get(self._kind, ()) if isinstance(self._kind, str) else ()
+        return self._at_path(
+            lambda value: accepts(zero if value is None else value) != negated, if_missing
+        )
 
-        def compare(value: Any) -> bool:
-            return accepts(zero if value is None else value) != negated
-
-        predicate: Predicate = compare
+    def _at_path(self, predicate: Predicate, if_missing: bool) -> Predicate:
+        # Compiled, this variable would form a reference cycle with a closure of the same function.
         for step in reversed(self._steps):
             predicate = _descend(step, predicate, if_missing=if_missing)
         return predicate

@@ -92,11 +92,9 @@ class TxnEndpoint:
         ]
         if catalog_ops is not None:
             failed += catalog_ops.errors
+            builders, catalog_ops.results = catalog_ops.results, []  # breaks a reference cycle
             if not failed:
-                found += [
-                    (position, build_result(revision))
-                    for position, build_result in catalog_ops.results
-                ]
+                found += [(position, build_result(revision)) for position, build_result in builders]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
         if denied and may_retry and await users.is_outdated(auth):
