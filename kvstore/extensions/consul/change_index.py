@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeAlias
 
 from kvstore.extensions.consul import limits
-from kvstore.frontends.http.long_poll import BatchWaker, Waiters, completed_wait
+from kvstore.extensions.consul.long_poll import BatchWaker, Waiters, completed_wait
 
 Topic: TypeAlias = Hashable
 

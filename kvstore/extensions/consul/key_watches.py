@@ -24,12 +24,12 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     rules_of,
 )
+from kvstore.extensions.consul.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.extensions.consul.model.keys import LOCKS, ROOT, SESSIONS, Session, prefix_end
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
 from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvstore.store.node.node import Node

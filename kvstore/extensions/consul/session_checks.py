@@ -19,13 +19,13 @@ from typing import Any, Final
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_states import checks_of
+from kvstore.extensions.consul.key_cache import sync_keys
 from kvstore.extensions.consul.model.keys import SESSIONS, Session, prefix_end
 from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.view import ConsulView, topic_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.key_cache import sync_keys
 from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.users import MEMBER

@@ -13,6 +13,7 @@ from kvstore.base.go_values import json_object
 from kvstore.extensions.consul.check_states import checks_of
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.key_cache import sync_keys
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
@@ -28,7 +29,6 @@ from kvstore.extensions.consul.model.services import service_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.frontends.dns.names import ParsedName
 from kvstore.frontends.http.cross_origin import address_of
-from kvstore.frontends.http.key_cache import sync_keys
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance, consul_data, consul_status, node_of

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.consul.key_watches import KeyWatches
+from kvstore.extensions.consul.long_poll import Waiters
 from kvstore.frontends.http import messages
-from kvstore.frontends.http.long_poll import Waiters
 from tests.support import token_kinds
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
