@@ -43,13 +43,12 @@ from kvstore.extensions.consul.rows import (
     worst,
     worst_of,
 )
-from kvstore.extensions.consul.view import node_dependency, topic_of
+from kvstore.extensions.consul.view import topic_of
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.response_cache import ANY_UNREPORTED
 
 _LOG = logging.getLogger(__name__)
 
@@ -268,7 +267,7 @@ class AgentReads:
         async def render() -> tuple[bytes, int]:
             return (body := json_body(await build(req), pretty=pretty)), len(body)
 
-        depends_on = node_dependency(node), ANY_UNREPORTED
+        depends_on = self._reader.node_dependencies(node)
         return ConsulResult(body=await self._reader.by_node.load(key, depends_on, render))
 
     async def _services(self, req: ConsulRequest) -> dict[str, Any]:

@@ -12,9 +12,8 @@ from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_checks
 from kvstore.extensions.consul.service_rows import json_item, json_items
-from kvstore.extensions.consul.view import ANY_STATE, node_dependency, topic_of
+from kvstore.extensions.consul.view import ANY_STATE, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.registry.response_cache import ANY_UNREPORTED
 
 Rows = list[dict[str, Any]]
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")
@@ -106,7 +105,7 @@ class HealthEndpoints:
         parts = []
         async for name in time_sliced(nodes):
             if (part := cache.get(key := (name, query))) is None:
-                depends_on = node_dependency(name), ANY_UNREPORTED
+                depends_on = self._reader.node_dependencies(name)
                 part = await cache.load(key, depends_on, partial(render, name))
             if part:
                 parts.append(part)

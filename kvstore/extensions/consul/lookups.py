@@ -50,7 +50,7 @@ from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
 from kvstore.store.node.users import UserPermissions
 
 T = TypeVar("T")
@@ -321,7 +321,7 @@ class ServiceReader:
 
     def node_dependencies(self, name: str) -> Sequence[Hashable]:
         """Returns the cache dependencies of a node and its instances."""
-        return node_dependency(name), *{entry.name.of for entry in self.view.on_node(name)}
+        return node_dependency(name), ANY_UNREPORTED
 
     # ---- the instances of one service ----------------------------------------------------
 
