@@ -14,6 +14,7 @@ omit keys that the client may not read.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -202,28 +203,25 @@ class KeyStore:
         result.is_current = lambda: index.row(stored_key) is row
         return self._node.revision, result
 
-    async def indexed_tree(self, prefix: bytes) -> RevisionedResult | None:
+    async def indexed_tree(
+        self, prefix: bytes, *, may_yield: bool = True
+    ) -> RevisionedResult | None:
         """Like `indexed_key`, for the readable keys with a prefix."""
-        index = self.index
-        keys = index.under(self._prefix + prefix)
-        if keys is not None and len(keys) > limits.INLINE_READ_KEYS_MAX:
-            # Render the rows in time slices, and then take all of them at one revision.
-            time_slice, revision = TimeSlice(), self._node.revision
-            for key in keys:
-                if index.row(key) is None:
-                    return None
-                if time_slice.expired:
-                    await time_slice.yield_to_loop()
-            if self._node.revision != revision:
-                keys = index.under(self._prefix + prefix)
-        if keys is None:
-            return None
-        revision, texts, size = self._node.revision, [], 0
-        for key in keys:
-            if (row := index.row(key)) is None:
+        revision, keys = self._node.revision, self.index.under(self._prefix + prefix)
+        texts: list[bytes] = []
+        size = yielded_at = 0
+        for key in keys or []:
+            if (row := self.index.row(key)) is None:
                 return None
             texts.append(row.text)
             size += len(row.text)
+            if may_yield and size - yielded_at > limits.PAGE_BYTES:
+                yielded_at = size
+                await asyncio.sleep(0)
+        if keys is None:
+            return None
+        if yielded_at and self._node.revision != revision:  # but most rows have now been rendered
+            return await self.indexed_tree(prefix, may_yield=False)
         if (may_read := self._may_read(prefix)) is not _ANY_KEY:
             pairs = time_sliced(zip(keys, texts, strict=True))
             texts = [text async for each, text in pairs if may_read(each)]

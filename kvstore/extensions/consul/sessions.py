@@ -38,6 +38,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
+from kvstore.store.node.users import Principal
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NODES_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -52,7 +53,11 @@ class _SessionList(NamedTuple):
 
 
 class _Renewed(NamedTuple):
-    node: str
+    """A session's last renewal. The renewal itself checks `authorized` again."""
+
+    client: Principal | None
+    authorized: Principal | None
+    """The client with the permission that it needs."""
     lease: int
     body: bytes
 
@@ -72,7 +77,7 @@ class SessionEndpoints:
         self._checks = checks
         self._index = index
         self._renewed: BoundedCache[bytes, _Renewed] = BoundedCache(
-            size_max=_NODES_BYTES_MAX, size_of=lambda each: 400 + 3 * len(each.body)
+            size_max=_NODES_BYTES_MAX, size_of=lambda each: 1000 + 4 * len(each.body)
         )
         """The recently renewed sessions, by their encoded KeyValue."""
         self._nodes: BoundedCache[str, str] = BoundedCache(
@@ -130,15 +135,20 @@ class SessionEndpoints:
         note_kind(None)
         id_ = req.require_name("session")
         pair = self._index.pair(_key(id_)) if self._index and not req.has("pretty") else None
-        if pair is None or (known := self._renewed.get(pair)) is None or self._is_hidden(id_):
+        if pair is None or (known := self._renewed.get(pair)) is None:
             return await self._find_and_renew(id_, pair)
-        self._authorizer.require("session", known.node)
+        client = PRINCIPAL.get()
+        if client is known.client and known.authorized is not client:
+            # An ACL token has a new principal after any change to tokens or policies.
+            PRINCIPAL.set(known.authorized)
+        elif self._is_hidden(id_) or self._authorizer.rules is not None:
+            return await self._find_and_renew(id_, pair)
         if not await self._leases.renew(known.lease):
             raise _not_found(id_)
         return ConsulResult(body=known.body, index=self._node.revision)
 
     async def _find_and_renew(self, id_: str, pair: bytes | None) -> ConsulResult:
-        lease = lease_of(id_)
+        client, lease = PRINCIPAL.get(), lease_of(id_)
         if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
             if (node := self._nodes.get(id_)) is not None and self._authorizer.allows(
                 "session", node
@@ -155,7 +165,7 @@ class SessionEndpoints:
             raise _not_found(id_)
         if pair is not None:
             body = json_body(found.sessions, pretty=False)
-            self._renewed.put(pair, _Renewed(found.sessions[0]["Node"], lease, body))
+            self._renewed.put(pair, _Renewed(client, PRINCIPAL.get(), lease, body))
         return ConsulResult(found.sessions, found.revision)
 
     async def info(self, req: ConsulRequest) -> ConsulResult:

@@ -14,6 +14,7 @@ from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
 from tests.unit.extensions.consul.api import json_of, serving
+from tests.unit.extensions.consul.test_acl import client_with, secured
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
@@ -109,3 +110,37 @@ async def test_long_key_lists_count_against_the_read_budget(tmp_path, monkeypatc
         for _ in range(3):
             assert await api.get("kv/a?keys") == ["a" * 2000]
             assert "too much data" in (await api.rejected("kv/?keys", method="GET"))[1]
+
+
+@on_loop
+async def test_a_large_tree_is_read_at_one_revision(tmp_path):
+    async with serving(tmp_path) as api:
+        node = (await api.opened.world.leader()).node
+        keys = [b"/consul/kv/%03d" % each for each in range(150)]
+        await write(node, TxnRequest(success=[put_op(each, bytes(8000)) for each in keys]))
+
+        async def change_both_ends():
+            while True:
+                await write(node, TxnRequest(success=[put_op(keys[0], b""), put_op(keys[-1], b"")]))
+
+        writers = [asyncio.create_task(change_both_ends()) for _ in range(2)]
+        for _ in range(8):
+            first, *_, last = await api.get("kv/?recurse")
+            assert first["ModifyIndex"] == last["ModifyIndex"]
+        for each in writers:
+            each.cancel()
+
+
+@on_loop
+async def test_repeated_renewals_need_the_permission(tmp_path):
+    async with secured(tmp_path) as root:
+        owner = await client_with(root, "owner", 'session_prefix "" { policy = "write" }')
+        other = await client_with(root, "other", 'session_prefix "" { policy = "read" }')
+        path = "session/renew/" + json_of(await owner.request("PUT", "session/create"))["ID"]
+        for _ in range(4):
+            assert (await owner.request("PUT", path)).status == 200
+            assert (await other.request("PUT", path)).status == 403
+        await root.request(
+            "DELETE", f"acl/policy/{(await root.get('acl/policy/name/owner'))['ID']}"
+        )
+        assert (await owner.request("PUT", path)).status == 403

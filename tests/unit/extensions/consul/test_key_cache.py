@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.extensions.consul import key_cache
 from kvstore.extensions.consul.key_cache import sync_keys
-from kvstore.frontends.http import key_cache
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import RangeResponse, WatchResponse
 from kvstore.store.node.results import ReadResult
