@@ -66,8 +66,8 @@ CALL_GRACE_S = 1.0
 """The grace period for in-flight requests during shutdown."""
 STOP_LIMIT_S = 20.0
 """The timeout for a graceful shutdown."""
-GC_THRESHOLDS = (10_000, 2, 2500)
-"""Keeps garbage collections rare, and each to 40,000 objects. Reference counting frees nearly all
+GC_THRESHOLDS = (5_000, 2, 5_000)
+"""Keeps garbage collections rare, and each to 20,000 objects. Reference counting frees nearly all
 objects, and long-lived ones are frozen after startup. The oldest generation is almost never
 collected, so connections and streams must break their reference cycles when they close."""
 
