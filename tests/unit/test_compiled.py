@@ -68,3 +68,20 @@ def test_compiled_coroutines_do_not_suspend_while_handling_an_exception() -> Non
     for path in paths:
         lines = suspensions_in_handlers(path.read_text())
         assert not lines, f"{path.relative_to(ROOT)}, line {lines[0]}"
+
+
+def named_alternatives(source: str) -> list[int]:
+    """Returns the lines with a pattern of the form `A | B as name`."""
+    return [
+        node.lineno
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.MatchAs) and isinstance(node.pattern, ast.MatchOr)
+    ]
+
+
+def test_compiled_patterns_do_not_name_alternatives() -> None:
+    """With mypyc 2.4, `bytes() | None as name` matches None but leaves the name unbound."""
+    assert named_alternatives("match x:\n  case [bytes() | None as name]:\n    pass") == [2]
+    for path in compiled():
+        if " case " in (source := path.read_text()):
+            assert not named_alternatives(source), path.relative_to(ROOT)

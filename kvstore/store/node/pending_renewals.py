@@ -131,7 +131,7 @@ class PendingRenewals:
 
     async def _renew(self, request: Any) -> None:
         match request:
-            case [bytes() | None as identity, lease_ids]:
+            case [identity, lease_ids] if identity is None or isinstance(identity, bytes):
                 try:
                     principal = None if identity is None else unpack(identity)
                 except CommandError:
