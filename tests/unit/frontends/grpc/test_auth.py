@@ -284,7 +284,11 @@ def test_leases(world: World) -> None:
     assert outcome(rw.leases) == DENIED
     assert outcome(world.root.leases) == "OK"
     assert outcome(rw.revoke, 12) == DENIED
-    stream = rw.keep_alive_stream()
+
+
+@pytest.mark.patches  # LocalNode replaces PendingRenewals
+def test_lease_renewals(world: World) -> None:
+    stream = world["rw"].keep_alive_stream()
     for lease, alive in ((11, True), (13, True), (99, False)):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
         assert (stream.receive().TTL > 0) is alive, lease
