@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.flags import ConsulSettings
@@ -169,6 +171,7 @@ async def test_keys_are_shared_with_etcd_api(tmp_path: Path) -> None:
         assert (entry["Flags"], entry["Value"], entry["ModifyIndex"]) == (0, "dHdv", revision)
 
 
+@pytest.mark.patches
 @on_loop
 async def test_prefix_read_over_budget_is_rejected(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
