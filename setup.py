@@ -32,8 +32,8 @@ COMPILED = {
     ),
     "kvstore/store/statemachine": (
         "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
-        "leases folder_cache key_counts machine mvcc overwritten range_cache ranges results tables txn view "
-        "wire"
+        "leases folder_cache key_counts machine mvcc overwritten range_cache ranges results "
+        "tables txn view wire"
     ),
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
@@ -47,9 +47,9 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "agent app body_fields change_index check_definitions check_states "
-    "filtering health key_index key_watches kv kv_operations kv_store lookups nodes request "
-    "response rows service_rows sessions txn view",
+    "kvstore/extensions/consul": "agent app body_fields change_index check_definitions "
+    "check_states filtering health key_index key_watches kv kv_operations kv_store lookups nodes "
+    "request response rows service_rows sessions txn view",
     "kvstore/extensions/consul/acl": "__init__",
     "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
