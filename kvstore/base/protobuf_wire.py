@@ -18,7 +18,8 @@ def varint(number: int) -> bytes:
     """Encodes an int64 as a varint. A negative number takes ten bytes."""
     if 0 <= number <= _PAIR:
         return _LAST[number]
-    number &= _UNSIGNED_64
+    if number < 0:  # the mask is too large for the compiled build's machine integers
+        number &= _UNSIGNED_64
     return _MIDDLE[number & _PAIR] + varint(number >> _PAIR_BITS)
 
 

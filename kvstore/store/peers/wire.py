@@ -143,7 +143,7 @@ class MessageFrames:
         if not isinstance(message, Append) or not message.entries:
             return _framed(FrameKind.MESSAGES, self._pack((_MESSAGES, (to_wire(message),))))
         if message.entries is not self._entries:
-            self._packed = msgpack.packb(message.entries)
+            self._packed = self._pack(message.entries)
             self._entries = message.entries
         # The entries are last in the frame, so they can replace a trailing None, which is one byte.
         head: bytes = self._pack((_MESSAGES, ((*to_wire(message)[:-1], None),)))

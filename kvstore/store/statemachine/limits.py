@@ -97,7 +97,7 @@ RANGE_CACHE_BYTES = 32 * 1024**2
 """The capacity of the range cache: about 100,000 pairs of 100 bytes."""
 RANGE_CACHE_BLOCKS = 4096
 """The maximum number of cached blocks. Every change locates its block by binary search."""
-RANGE_CACHE_KEYS = 16
+RANGE_CACHE_KEYS = 4
 """The minimum number of keys in a cached block."""
 RANGE_CACHE_PAIR_MAX = 4096
 """The maximum size of a cached pair. For larger ones, copying costs more than the lookup."""

@@ -36,6 +36,7 @@ _SUCCEEDED: Final = b"\x10\x01"
 _RESPONSES_FIELD: Final = 3
 _REVISION_FIELD: Final = 3
 _PUT_FIELD: Final = 2
+_INLINE_PUTS_MAX: Final = 8
 _OP_FIELD: Final = {
     "request_range": 1,
     "request_put": _PUT_FIELD,
@@ -197,21 +198,22 @@ def _check_revisions(reader: RangeReader, revisions: list[int]) -> None:
 def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     """Applies a transaction and returns its TxnResponse without the header.
 
-    Most transactions compare a few keys and put one. Those take a fast path without a job.
+    Most transactions compare and put a few keys. Those take a fast path without a job.
     """
     compare_result = _compare_fast(pending, request)
     if compare_result is None:
         return _write_txn(pending, request, None)
     ops = request.success if compare_result else request.failure
-    op = ops[0] if len(ops) == 1 else None
-    if op is None or not op.HasField("request_put"):
+    puts = [op.request_put for op in ops[:_INLINE_PUTS_MAX] if op.HasField("request_put")]
+    if len(puts) != len(ops):
         return _write_txn(pending, request, compare_result)
-    request_put = op.request_put
-    _check_put(pending, request_put)
-    body = put(pending, request_put, pending.newest(request_put.key))
+    for each in puts:
+        _check_put(pending, each)
+    bodies = [put(pending, each, pending.newest(each.key)) for each in puts]
     if not pending.needs_response:
         return b""
-    response = _response(_PUT_FIELD, _nested_header(pending.reading_revision) + body)
+    header = _nested_header(pending.reading_revision)
+    response = b"".join([_response(_PUT_FIELD, header + body) for body in bodies])
     return _SUCCEEDED + response if compare_result else response
 
 

@@ -51,6 +51,7 @@ class Principal:
         at: int = 0,
         needs: tuple[tuple[str, bytes, int], ...] = (),
         scope: tuple[tuple[bytes, bytes], ...] = (),
+        packed: bytes = b"",
     ) -> None:
         self.method = method
         self.user = user
@@ -59,8 +60,10 @@ class Principal:
         """The resource type, name and access of each permission that an ACL token must have."""
         self.scope = scope
         """The key ranges that the request may use if the token has them."""
-        name = _pack((user, needs, scope)) if method is AuthMethod.ACL else user.encode()
-        self.packed = _HEAD.pack(0, method, at, len(name))[1:] + name
+        if not packed:
+            name = _pack((user, needs, scope)) if method is AuthMethod.ACL else user.encode()
+            packed = _HEAD.pack(0, method, at, len(name))[1:] + name
+        self.packed = packed
         """The serialized principal, which follows the command kind in a log entry."""
 
     def __repr__(self) -> str:
@@ -87,7 +90,7 @@ def unpack(packed: bytes) -> Principal:
             raise ValueError(f"name has {len(name)} bytes, expected {length}")
         if method == AuthMethod.ACL:
             user, needs, scope = msgpack.unpackb(name, use_list=False)
-            return Principal(AuthMethod.ACL, user, at, needs, scope)
+            return Principal(AuthMethod.ACL, user, at, needs, scope, packed)
         return Principal(AuthMethod(method), name.decode(), at)
     except (ValueError, TypeError, struct.error) as error:
         raise CommandError(f"cannot decode the principal of a command: {error}") from error
