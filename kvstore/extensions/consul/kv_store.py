@@ -6,7 +6,8 @@ again after a linearizable read. A simple write therefore waits for only one log
 lagging member never wrongly returns "false".
 
 Lock delays and the set of services on a node cannot be expressed as conditions. Lock acquisitions
-and catalog operations therefore always start with a linearizable read.
+and catalog operations therefore start with a linearizable read. On a leader that has caught up, an
+acquisition is instead restricted to the leader's term, so its commit confirms the read.
 
 Users need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
 omit keys that the client may not read.
@@ -62,22 +63,26 @@ from kvstore.extensions.consul.storage import (
     Ranges,
     kv_prefix,
     peek_values,
+    quota_cost,
     read_pages,
     read_ranges,
     unchanged_since,
-    write,
+    write_encoded,
 )
+from kvstore.frontends.grpc.validation import put_cost
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
+    PutRequest,
     RangeRequest,
     RangeResponse,
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.write_path import ConflictError
+from kvstore.registry.changes import caught_up_term
+from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.auth.acl import Access
 
@@ -126,7 +131,7 @@ class KeyStore:
 
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
-        self._writes = context.registry.writes
+        self._writes: WritePath = context.registry.writes
         self._authenticator: HttpAuthenticator = context.authenticator
         self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
@@ -339,10 +344,14 @@ class KeyStore:
         if denied and extra is None:
             return 0, KvOutcome([], denied)
         verbs = {each.verb for each in operations}
-        linearizable = extra is not None or "lock" in verbs or verbs <= READING
+        linearizable = extra is not None or verbs <= READING
 
         async def attempt() -> tuple[int, KvOutcome]:
             nonlocal linearizable
+            term = 0
+            if "lock" in verbs and not linearizable:
+                term = caught_up_term(self._node)
+                linearizable = not term
             revision, pending = await self._read_state(operations, stale=not linearizable)
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
@@ -363,12 +372,11 @@ class KeyStore:
             )
             request = None
             if not outcome.errors and (extra is None or not extra.errors):
-                always = extra_request is not None and bool(extra_request.success)
-                request = transaction(pending, self._prefix, revision, always=always)
-                if request is not None and extra_request is not None:
-                    request.MergeFrom(extra_request)
+                request = encode_transaction(pending, self._prefix, revision, extra_request)
             if request is not None:
-                commit_revision = await write(self._node, request)
+                commit_revision = await write_encoded(
+                    self._node, b"".join(request.fields), request.cost, term
+                )
                 if commit_revision:
                     return commit_revision, outcome
             elif linearizable:
@@ -519,18 +527,38 @@ def _session(stored: StoredValue | None) -> Session | None:
 # ---- building the store transaction --------------------------------------------------------------
 
 
+class EncodedTxn:
+    """The fields of a TxnRequest, and their `quota_cost`."""
+
+    def __init__(self, fields: list[bytes]) -> None:
+        self.fields = fields
+        self.cost = 0
+
+    def put(self, key: bytes, value: bytes, lease: int) -> None:
+        request = bytes_field(1, key) + bytes_field(2, value) + int_field(3, lease)
+        self.fields.append(bytes_field(2, bytes_field(2, request)))
+        self.cost += _EMPTY_PUT_COST + len(key) + len(value)
+
+
 def transaction(
     pending: PendingKeys, prefix: bytes, revision: int, *, always: bool = False
 ) -> TxnRequest | None:
-    """Returns the transaction that commits `pending` if its read set is unchanged since `revision`.
+    """Returns `encode_transaction` as a message. With `always`, even if it has only conditions."""
+    txn = encode_transaction(pending, prefix, revision, None)
+    fields = txn.fields if txn else _conditions(pending, prefix, revision)
+    return TxnRequest.FromString(b"".join(fields)) if txn or always else None
 
-    Returns None if there are no writes, unless `always` is set, in which case the transaction has
-    only conditions. `prefix` is the key prefix of the values.
-    """
+
+def encode_transaction(
+    pending: PendingKeys, prefix: bytes, revision: int, extra: TxnRequest | None
+) -> EncodedTxn | None:
+    """Returns the transaction that commits `pending` and `extra` if the read set is unchanged since
+    `revision`, or None if there are no writes. `prefix` is the key prefix of the values."""
     changed = pending.changed()
-    if not (changed or pending.cleared or always):
+    if not (changed or pending.cleared or (extra is not None and extra.success)):
         return None
     fields = _conditions(pending, prefix, revision)
+    txn = EncodedTxn(fields)
     for tree in pending.cleared:
         for key in _parts(prefix, tree):
             if key == prefix + tree or key in pending.auxiliary_prefixes:
@@ -539,8 +567,14 @@ def transaction(
         # Do not accidentally detach a value from the lease of the session that will delete it.
         if entry is not None and key not in pending.relies_on_values:
             fields.append(_equals(prefix + key, _LEASE, found.lease))
-        fields += _deletes(found, key, prefix) if entry is None else _puts(found, entry, prefix)
-    return TxnRequest.FromString(b"".join(fields))
+        if entry is None:
+            fields += _deletes(found, key, prefix)
+        else:
+            _add_puts(txn, found, entry, prefix)
+    if extra is not None:
+        fields.append(extra.SerializeToString())
+        txn.cost += quota_cost(extra)
+    return txn
 
 
 def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> list[bytes]:
@@ -556,26 +590,26 @@ def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> list[byte
     return fields
 
 
-def _puts(found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> list[bytes]:
-    key, before, fields = entry.key, found.entry, []
+def _add_puts(txn: EncodedTxn, found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> None:
+    key, before, fields = entry.key, found.entry, txn.fields
     if before is not None and entry.created == PENDING:  # deleted and then recreated
-        fields, before = _deletes(found, key, prefix), None
+        fields += _deletes(found, key, prefix)
+        before = None
     held = lease_of(entry.session)
     lease = held if entry.ends_with_session else 0
-    fields.append(_put(prefix + key, entry.value, lease))
+    txn.put(prefix + key, entry.value, lease)
     new_holder = entry.session != (before.session if before is not None else "")
     # `found` omits the companion keys that the client may not write.
     lock_exists = bool(entry.session and (new_holder or (found.lock and found.note)))
     note = note_of(entry, held=lock_exists and not entry.ends_with_session)
     if note:
-        fields.append(_put(NOTES + key, note, lease))
+        txn.put(NOTES + key, note, lease)
     elif found.note and before is not None:
         fields.append(_delete(NOTES + key))
     if new_holder and entry.session:
-        fields.append(_put(LOCKS + key, entry.session.encode(), held))
+        txn.put(LOCKS + key, entry.session.encode(), held)
     elif new_holder:
         fields.append(_delete(LOCKS + key))
-    return fields
 
 
 def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
@@ -587,6 +621,7 @@ def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
 
 # These return fields of a TxnRequest. Building its messages would take ten times as long.
 
+_EMPTY_PUT_COST: Final = put_cost(PutRequest())
 _CREATE: Final = Compare(target=Compare.CREATE, create_revision=0).SerializeToString()[:-1]
 _MOD: Final = Compare(target=Compare.MOD, mod_revision=0).SerializeToString()[:-1]
 _LEASE: Final = Compare(target=Compare.LEASE, lease=0).SerializeToString()[:-1]
@@ -595,11 +630,6 @@ _LEASE: Final = Compare(target=Compare.LEASE, lease=0).SerializeToString()[:-1]
 
 def _equals(key: bytes, target: bytes, operand: int) -> bytes:
     return bytes_field(1, bytes_field(3, key) + target + varint(operand))
-
-
-def _put(key: bytes, value: bytes, lease: int) -> bytes:
-    request = bytes_field(1, key) + bytes_field(2, value) + int_field(3, lease)
-    return bytes_field(2, bytes_field(2, request))
 
 
 def _delete(key: bytes, range_end: bytes = b"") -> bytes:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from kvstore.errors import LEASE_NOT_FOUND, EtcdError
+from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.model.keys import StoredValue, prefix_end, stored_value
@@ -32,6 +32,7 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import ReadResult
 from kvstore.store.node.users import Principal, UserPermissions
+from kvstore.store.statemachine import ApplyResult
 
 # ---- keys ----------------------------------------------------------------------------------------
 
@@ -126,15 +127,26 @@ async def write(node: Node, request: TxnRequest) -> int:
     The client needs permission for every operation. The caller must limit the number of operations,
     because the etcd API's limit is not applied here.
     """
-    puts = [each.request_put for each in request.success[:] if each.HasField("request_put")]
-    check_quota(node, sum(map(put_cost, puts)))
-    payload = request.SerializeToString()
+    return await write_encoded(node, request.SerializeToString(), quota_cost(request))
+
+
+def quota_cost(request: TxnRequest) -> int:
+    """Returns the estimated database growth if a transaction succeeds."""
+    return sum(put_cost(op.request_put) for op in request.success[:] if op.HasField("request_put"))
+
+
+async def write_encoded(node: Node, payload: bytes, cost: int, term: int = 0) -> int:
+    """Like `write`. A `term` is a further condition: the log entry must belong to it."""
+    check_quota(node, cost)
     if len(payload) > node.config.max_request_bytes:
         raise BodyTooLargeError(len(payload), node.config.max_request_bytes)
     try:
-        result = await node.write_async(CommandKind.TXN, payload, PRINCIPAL.get())
+        result: ApplyResult = await awaited(
+            lambda done: node.write(CommandKind.TXN, payload, done, PRINCIPAL.get(), term)
+        )
     except EtcdError as error:
-        if error == LEASE_NOT_FOUND:  # the session expired in the meantime
+        # The session or the term has ended in the meantime.
+        if error == LEASE_NOT_FOUND or (term and error == PROPOSAL_DROPPED):
             return 0
         raise
     return result.revision if result.body.startswith(_SUCCEEDED) else 0

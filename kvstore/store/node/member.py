@@ -192,7 +192,12 @@ class MemberCore:
         )
 
     def write(
-        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
+        self,
+        kind: int,
+        payload: bytes,
+        done: Done[ApplyResult],
+        principal: Principal | None = None,
+        term: int = 0,
     ) -> None:
         """Replicates a command on behalf of `principal`, and calls `done` once it is applied
         locally."""
@@ -210,7 +215,7 @@ class MemberCore:
             data = encode_as(principal.packed, kind, request_id, payload)
         if self.recorder is not None:
             done = self.recorder.write(data, done)
-        self.proposals.wait(request_id, done, self.clock(), len(payload))
+        self.proposals.wait(request_id, done, self.clock(), len(payload)).term = term
         self.proposals.enqueue(request_id, data)
 
     def _admits(self, request_bytes: int, done: Done[ApplyResult]) -> bool:
@@ -579,7 +584,9 @@ class MemberCore:
     def _propose_queued(self) -> None:
         """Proposes the queued writes. Those that Raft cannot accept yet stay queued."""
         while self.proposals.queued and self._may_propose():
-            chunk = self.proposals.take_chunk()
+            chunk = self.proposals.valid_in(self.raft.term, self.proposals.take_chunk())
+            if not chunk:
+                continue
             try:
                 self.raft.propose([data for _, data in chunk])
             except ProposalDropped as dropped:

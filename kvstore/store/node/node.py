@@ -320,12 +320,18 @@ class Node:
     # ---- writes and reads ------------------------------------------------------------------
 
     def write(
-        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
+        self,
+        kind: int,
+        payload: bytes,
+        done: Done[ApplyResult],
+        principal: Principal | None = None,
+        term: int = 0,
     ) -> None:
         """Replicates a command, and passes its Result or error to `done`.
 
         `principal` is the requesting principal. None means an anonymous client, which has almost no
-        permissions once authentication is enabled.
+        permissions once authentication is enabled. With a `term`, the command becomes an entry of
+        that term or fails with PROPOSAL_DROPPED.
         """
         runtime = self.runtime
         if runtime.disk_monitor.write_error is not None:
@@ -335,7 +341,7 @@ class Node:
             payload = self._hashes.compaction(payload)
         elif kind == CommandKind.LEASE_GRANT:
             payload = with_final_ttl(payload, self.machine.config.min_lease_ttl_s)
-        runtime.core.write(kind, payload, done, principal)
+        runtime.core.write(kind, payload, done, principal, term)
         runtime.loop.wrote()
 
     async def write_async(

@@ -73,7 +73,7 @@ class RequestIds:
 class Pending:
     """A write that is waiting to be applied."""
 
-    __slots__ = ("done", "size_bytes", "started")
+    __slots__ = ("done", "size_bytes", "started", "term")
 
     def __init__(self, done: Done[ApplyResult], started: float, size_bytes: int) -> None:
         self.done = done
@@ -81,6 +81,8 @@ class Pending:
         """The clock time at which the write arrived."""
         self.size_bytes = size_bytes
         """The size of the request, which the client's RPC may keep in memory while it waits."""
+        self.term = 0
+        """The only term in which the write may be proposed, or 0 for any."""
 
 
 class _Proposed(NamedTuple):
@@ -161,10 +163,11 @@ class Proposals:
 
     def wait(
         self, request_id: int, done: Done[ApplyResult], now: float, size_bytes: int = 0
-    ) -> None:
+    ) -> Pending:
         """Registers the callback for a request's result."""
-        self._pending[request_id] = Pending(done, now, size_bytes)
+        pending = self._pending[request_id] = Pending(done, now, size_bytes)
         self._pending_bytes += size_bytes
+        return pending
 
     def enqueue(self, request_id: int, data: bytes) -> None:
         """Queues an entry to be proposed. An alarm goes first, to stop the queued writes too."""
@@ -190,6 +193,17 @@ class Proposals:
         self._queue = queue[count:]
         self._queued_bytes -= size
         return queue[:count]
+
+    def valid_in(self, term: int, chunk: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+        """Fails the writes that are restricted to another term, and returns the rest."""
+        valid = []
+        for write in chunk:
+            pending = self._pending.get(write[0])
+            if pending is None or pending.term in (0, term):
+                valid.append(write)
+            else:
+                self._remove(write[0]).done(None, PROPOSAL_DROPPED)
+        return valid
 
     def put_back(self, chunk: list[tuple[int, bytes]]) -> None:
         """Returns a chunk that could not be proposed to the head of the queue."""

@@ -278,7 +278,8 @@ def lease_of(session_id: str) -> int:
         return 0
     try:
         is_usual = _USUAL_ID.fullmatch(session_id)  # `UUID` takes three times as long
-        number = int(session_id.replace("-", ""), 16) if is_usual else UUID(session_id).int
+        return int(
+            session_id[19:23] + session_id[24:] if is_usual else UUID(session_id).hex[16:], 16
+        )
     except ValueError:
         return 0
-    return number & ((1 << _LEASE_BITS) - 1)
