@@ -58,7 +58,7 @@ CACHED_RESPONSE_BYTES_MAX: Final = 1024 * 1024
 CACHED_ROW_BYTES: Final = 450
 """Estimated memory of a cached row in addition to its JSON."""
 PARSED_ROW_FACTOR: Final = 4
-"""The same for a row that is also kept for filters, as a multiple of its JSON."""
+"""Estimated memory of a parsed row, as a multiple of its JSON."""
 JOINED_INLINE_BYTES_MAX: Final = 1024 * 1024
 """Larger lists are joined in a thread."""
 INLINE_RENDER_INSTANCES_MAX: Final = 50

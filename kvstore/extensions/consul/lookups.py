@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
+from kvstore.base import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     is_instance_visible,
@@ -190,7 +191,7 @@ class ServiceReader:
             rule = standby_rule([instance for _, instance in found])
             rows = [row for row, instance in found if not rule.excludes(instance)]
             size = limits.PARSED_ROW_FACTOR * sum([len(row.text) for row in rows])
-            return [row.fields for row in rows if row.fields], size
+            return [fast_json.loads(row.text) async for row in time_sliced(rows)], size
 
         depends_on = self.service_dependencies(service)
         return list(await self._selections.load((query, definition), depends_on, select))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
+from kvstore.base import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     is_instance_visible,
@@ -59,8 +60,6 @@ class _RenderedRow(NamedTuple):
     node: ConsulNode
     passing: bool
     text: bytes
-    fields: dict[str, Any] | None = None
-    """The row itself, once a filter has needed it."""
 
 
 Match = tuple[_RenderedRow, Instance]
@@ -106,21 +105,17 @@ class ServiceRenderer:
                 yield None
                 continue
             row = rows.get(id_)
-            if row is None or (predicate is not None and row.fields is None):
+            fields = None
+            if row is None:
                 fields = build_row(entry, node, self._datacenter)
-                row = row or _render(entry, node, fields, pretty=query.pretty)
-                row = rows[id_] = row if predicate is None else row._replace(fields=fields)
+                row = rows[id_] = _render(entry, node, fields, pretty=query.pretty)
                 rendered = True
-            yield (row, instance) if predicate is None or predicate(row.fields) else None
+            # Parsing a row is several times faster than building it, and retains no memory.
+            is_match = predicate is None or predicate(fields or fast_json.loads(row.text))
+            yield (row, instance) if is_match else None
         # After a reload, the same revision may stand for different content.
         if rendered and self._catalog.service(query.service) is service:
-            size = sum(
-                [
-                    len(row.text) * (limits.PARSED_ROW_FACTOR if row.fields else 1)
-                    + limits.CACHED_ROW_BYTES
-                    for row in rows.values()
-                ]
-            )
+            size = sum([len(row.text) + limits.CACHED_ROW_BYTES for row in rows.values()])
             self._rows.put(key, rows, size, ())
 
     @staticmethod
