@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from kvstore.extensions.consul.acl import is_service_visible, rules_of
 from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
-from kvstore.extensions.consul.lookups import ServiceReader, joined, requested_service
+from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, requested_service
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_checks
 from kvstore.extensions.consul.service_rows import json_item, json_items
-from kvstore.extensions.consul.view import ANY_STATE, topic_of
+from kvstore.extensions.consul.view import ANY_STATE, FAILING, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.registry.response_cache import ANY_UNREPORTED
 
 Rows = list[dict[str, Any]]
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")
@@ -79,7 +80,10 @@ class HealthEndpoints:
             nodes = await self._reader.node_names(req, only_failing=state not in _HEALTHY_TOO)
             return await self._list(req, nodes, state, predicate)
 
-        return await self._reader.blocking_query(req, topic_of("state", state), build)
+        depends_on = EVERYTHING if state in _HEALTHY_TOO else (FAILING, ANY_UNREPORTED)
+        return await self._reader.blocking_query(
+            req, topic_of("state", state), build, lambda: depends_on
+        )
 
     async def _list(
         self, req: ConsulRequest, nodes: list[str], state: str, predicate: Predicate | None

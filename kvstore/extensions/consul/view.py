@@ -59,6 +59,8 @@ def topic_of(what: str, name: str) -> Topic:
 ANY_CHANGE: Final = "consul view"
 """The cache dependency on the whole view. `SERVICES` and `NODES` are the dependencies on the
 results of `ConsulView.services` and on the nodes."""
+FAILING: Final = "consul failing checks"
+"""The cache dependency on the nodes that have a check that is not passing, and their instances."""
 
 
 def service_dependency(label: str) -> str:
@@ -395,11 +397,16 @@ class ConsulView:
         self._responses.invalidate(ANY_CHANGE)
         self._responses.invalidate(service_dependency(name.service))
         for node in nodes:
+            self._invalidate_if_failing(node)
             if node in derived and derived[node] != self._derived_address(node):
                 self._node_names = None
                 self._invalidate_node(node)
             else:
                 self._responses.invalidate(node_dependency(node))
+
+    def _invalidate_if_failing(self, node: str) -> None:
+        if node in self.failing or node in self.failing_nodes:
+            self._responses.invalidate(FAILING)
 
     def _invalidate_node(self, name: str) -> None:
         """Removes the cached responses that contain a node."""
@@ -469,6 +476,7 @@ class ConsulView:
         self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
     ) -> None:
         if before is not None and _is_failing(before.checks):
+            self._responses.invalidate(FAILING)
             del self.failing[before.node][name]
             if not self.failing[before.node]:
                 del self.failing[before.node]
@@ -513,7 +521,8 @@ class ConsulView:
         then, now = _visible_checks(before.check_states()), _visible_checks(after.check_states())
         if _is_failing(now):
             self.failing_nodes.add(name)
-        else:
+        self._invalidate_if_failing(name)
+        if not _is_failing(now):
             self.failing_nodes.discard(name)
         if then != now:
             topics |= {topic_of("health", service) for service in services}
