@@ -20,6 +20,18 @@ def on_loop(test: Test, limit_s: float = 60) -> Callable[..., None]:
     return run
 
 
+def in_simulated_time(test: Test) -> Callable[..., None]:
+    """Like `on_leaping_loop`, and computation and disk writes take no time. For tests in which a
+    slow host would use up a TTL. The test must not block a thread or poll without sleeping."""
+
+    @wraps(test)
+    async def run(*args: Any, **kwargs: Any) -> None:
+        asyncio.get_running_loop().ignore_real_time()
+        await test(*args, **kwargs)
+
+    return on_leaping_loop(run)
+
+
 def on_leaping_loop(test: Test, limit_s: float = 600) -> Callable[..., None]:
     """Runs a test on a `LeapingLoop`, so that timeouts take no real time."""
 
