@@ -6,7 +6,8 @@ import asyncio
 from pathlib import Path
 
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import until
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 MEMBERS = ("a", "b", "c")
 
@@ -57,3 +58,27 @@ async def test_members_agree(tmp_path: Path) -> None:
             assert not await put_key(api, f"kv/lock?acquire={others[0]}")
         await asyncio.sleep(16)
         assert await put_key(clients[-1], f"kv/lock?acquire={others[1]}")
+
+
+@in_simulated_time
+async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> None:
+    """The key is absent before and after the lost lock, so no condition on it can fail."""
+    async with serving(tmp_path, *MEMBERS) as api:
+        world = api.opened.world
+        old, heir = (await world.leader()).node, (await world.follower()).node
+        stale, current = api(old.config.name), api(heir.config.name)
+        body = {"Behavior": "delete", "LockDelay": "30s"}
+        one, two = [json_of(await stale.request("PUT", "session/create", body))["ID"] for _ in "12"]
+        timer = old.runtime.loop._timers["tick"]
+        timer.cancel()  # as in a paused process
+        world.nodes.network.isolate(old.member_id)
+        await until(lambda: heir.leader_id not in (0, old.member_id))
+        assert await put_key(current, f"kv/delayed?acquire={one}")
+        await current.put(f"session/destroy/{one}")
+
+        locks = asyncio.gather(
+            *(put_key(stale, f"kv/{key}?acquire={two}") for key in ("delayed", "free"))
+        )
+        await until(lambda: len(old.runtime.core.proposals) == 2)
+        world.nodes.network.cuts.clear()
+        assert await locks == [False, True]
