@@ -105,6 +105,11 @@ class Target:
             put("/v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key in keys])
         for each in range(5):
             put("/v1/agent/service/register", {"Name": f"local-{each}", "Check": {"TTL": "24h"}})
+            failing = {"Name": "failing", "Status": "critical"}
+            put(
+                "/v1/catalog/register",
+                {"Node": f"failing-{each}", "Address": "172.31.0.1", "Check": failing},
+            )
             query = {"Name": f"query-{each}", "Service": {"Service": f"service-{each}"}}
             call(self.port, "POST", "/v1/query", query, self.catalog.token)
         self.session = put("/v1/session/create", {"TTL": "24h"})[0]["ID"]
