@@ -134,8 +134,8 @@ class BuildInParallel(build_ext):
         options["output_dir"] = os.path.join(options["output_dir"], mark)
         if len(sources) == 1:
             return [self._compile_one(sources[0], options)]
-        # Without this, every call from one module to another goes through the linker's table.
-        options["extra_postargs"] = [*options["extra_postargs"], "-fvisibility=hidden"]
+        # Without these, every call to another module or to CPython goes through the linker's table.
+        options["extra_postargs"] = [*options["extra_postargs"], "-fvisibility=hidden", "-fno-plt"]
         options["extra_postargs"] = [*options["extra_postargs"], *self._read_headers(options)]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
             # Start with the largest files, so that all cores stay busy until the end.

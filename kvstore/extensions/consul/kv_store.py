@@ -58,7 +58,6 @@ from kvstore.extensions.consul.model.keys import (
     stored_value,
 )
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, to_api_error
-from kvstore.extensions.consul.service_rows import json_list
 from kvstore.extensions.consul.storage import (
     Ranges,
     kv_prefix,
@@ -233,7 +232,7 @@ class KeyStore:
         if not texts:
             return revision, MISSING
         if size <= limits.PAGE_BYTES:
-            return revision, ConsulResult(body=SharedBody(json_list(texts, pretty=False)))
+            return revision, ConsulResult(body=SharedBody(b"".join([b"[", b",".join(texts), b"]"])))
         with self.read_budget() as charge:
             charge(sum(map(len, texts)))
             return revision, ConsulResult(body=await joined(texts, pretty=False))

@@ -70,7 +70,8 @@ def parse_line(line: bytes) -> tuple[str, str, bool]:
         validate(line + HEAD_END)
         if (found := _LINE.fullmatch(text)) is None:
             raise BadRequestError("invalid request line")
-    return found[1], found[2] or "/", found[3] == "0"
+    parts: tuple[str, ...] = found.groups()
+    return parts[0], parts[1] or "/", parts[2] == "0"
 
 
 class RequestHead:
@@ -117,6 +118,8 @@ WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
 _CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})(?:;[\t -~\x80-\xff]*)?")
 _TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
 _LINES_PER_ITERATION: Final = 256
+_OK: Final = "HTTP/1.1 200 OK"
+_ADJUSTED_HEADERS: Final = ("Connection", "Content-Length", "Content-Type", "Transfer-Encoding")
 _WITHOUT_BODY: Final = (204, 304)
 DIRECT: Final = web.AppKey("direct", bool)
 
@@ -152,7 +155,7 @@ class Channel:
 
     def take(self, size: int) -> bytes:
         """Removes and returns up to `size` bytes."""
-        data = bytes(self.input[:size])
+        data = bytes(self.input if size >= len(self.input) else self.input[:size])
         del self.input[:size]
         if self._is_full and len(self.input) <= HEAD_BYTES_MAX and not self.ended:
             self._is_full = False
@@ -304,8 +307,13 @@ class Request:
 
     def encode_head(self, response: Any, length: int | None) -> bytes:
         """Returns the status line and the headers, for `send`, and sets `unsent`."""
-        headers, status, is_old = response.headers, int(response.status), self._is_old
-        parts = [_status_line(status, is_old)]
+        headers: dict[str, str]
+        if isinstance(response, Response):
+            status, headers, fixed = response.status, response.headers, response.fixed
+        else:
+            status, (headers, fixed) = int(response.status), _headers_of(response)
+        is_old = self._is_old
+        parts = [_OK if status == 200 and not is_old else _status_line(status, is_old), fixed]
         if status in _WITHOUT_BODY:
             length = 0
         elif length is not None:
@@ -318,15 +326,7 @@ class Request:
             headers["Content-Type"] = "application/octet-stream"
         if self.keep_alive == is_old:
             headers["Connection"] = "keep-alive" if is_old else "close"
-        if isinstance(response, Response):
-            parts.append(response.fixed)
-        else:
-            for cookie in response.cookies.values():
-                headers.add("Set-Cookie", cookie.OutputString())
-        for name, value in headers.items():
-            if "\n" in (line := f"{name}: {value}") or "\r" in line:
-                raise ValueError("a response header contains a line break")
-            parts += "\r\n", line
+        parts += [_header_line(name, value) for name, value in headers.items()]
         self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
         return "".join(parts).encode("utf-8", "surrogateescape")
 
@@ -345,6 +345,21 @@ class Request:
             await self.channel.writable.wait()
 
 
+def _header_line(name: str, value: str) -> str:
+    if "\n" in name or "\r" in name or "\n" in value or "\r" in value:
+        raise ValueError("a response header contains a line break")
+    return f"\r\n{name}: {value}"
+
+
+def _headers_of(response: Any) -> tuple[dict[str, str], str]:
+    """Returns the headers of an aiohttp response as `Response` has them."""
+    for cookie in response.cookies.values():
+        response.headers.add("Set-Cookie", cookie.OutputString())
+    rest = response.headers.copy()
+    headers = {name: str(rest.pop(name)) for name in _ADJUSTED_HEADERS if name in rest}
+    return headers, "".join([_header_line(str(name), str(value)) for name, value in rest.items()])
+
+
 def channel_of(request: Any) -> Channel | None:
     """Returns what is known about a request's connection, or None if that has been lost."""
     if isinstance(request, Request):
@@ -353,7 +368,8 @@ def channel_of(request: Any) -> Channel | None:
 
 
 def _parse_query(text: str) -> MultiDict[str]:
-    pairs = [each.partition("=")[::2] for each in text.split("&") if each]
+    parts = [each.partition("=") for each in text.split("&") if each]
+    pairs = [(name, value) for name, _, value in parts]
     if "%" in text or "+" in text:
         pairs = [(unquote_plus(name), unquote_plus(value)) for name, value in pairs]
     return MultiDict(pairs)
