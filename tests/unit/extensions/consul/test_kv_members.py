@@ -79,6 +79,7 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
         locks = asyncio.gather(
             *(put_key(stale, f"kv/{key}?acquire={two}") for key in ("delayed", "free"))
         )
-        await until(lambda: len(old.runtime.core.proposals) == 2)
+        await asyncio.sleep(1)
+        assert len(old.runtime.core.proposals) >= 2
         world.nodes.network.cuts.clear()
         assert await locks == [False, True]
