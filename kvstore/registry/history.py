@@ -8,7 +8,11 @@ and the error reports where the journal starts.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from array import array
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import Instance, Reason, ValidationError, decode
@@ -31,6 +35,8 @@ if TYPE_CHECKING:
 
 
 HistoryScope = ServiceName | InstanceName | str | None
+_SPAN_REVISIONS: Final = 16
+_INDEXED_PER_QUERY: Final = 65_536
 
 
 class HistoryEvent(NamedTuple):
@@ -68,11 +74,55 @@ class PastService(NamedTuple):
     """Sorted by ID."""
 
 
+class _JournalIndex:
+    """Where the journal has records of each service. Queries extend it, so writes pay nothing."""
+
+    def __init__(self) -> None:
+        self._spans: dict[int, array[int]] = defaultdict(lambda: array("q"))
+        """By `_bucket`, the first revision of each span that has records."""
+        self._end = self._added = 0
+        """All revisions below `_end` are indexed."""
+
+    def extend(self, view: StateView) -> Job[None]:
+        if self._added > _INDEXED_PER_QUERY and (oldest := view.journal_oldest()) is not None:
+            self._added = 0
+            for spans in self._spans.values():
+                del spans[: bisect_left(spans, oldest.revision - _SPAN_REVISIONS)]
+        for at, record in enumerate(view.journal(start := self._end), 1):
+            self._end, spans = max(self._end, record.revision), self._spans[_bucket(record.key)]
+            if not spans or record.revision >= spans[-1] + _SPAN_REVISIONS:
+                spans.append(record.revision)
+                self._added += 1
+            if at > _INDEXED_PER_QUERY and record.revision > start:
+                return
+            if at % HISTORY_SLICE_RECORDS == 0:
+                yield
+        self._end = max(self._end, view.revision + 1)
+
+    def search(
+        self, view: StateView, prefix: bytes, start: int, stop: int, newest_first: bool
+    ) -> Iterator[JournalRecord | None]:
+        """Like `view.journal_of`, for the keys of one service."""
+        end, spans = min(self._end, stop), self._spans[_bucket(prefix)]
+        spans = spans[bisect_left(spans, start - _SPAN_REVISIONS) : bisect_left(spans, end)]
+        spans.append(end)  # the rest is not indexed yet
+        for first in reversed(spans) if newest_first else spans:
+            after = stop if first == end else min(first + _SPAN_REVISIONS, end)
+            yield from view.journal_of(prefix, max(first, start), after, newest_first=newest_first)
+            yield None
+
+
+def _bucket(key: bytes) -> int:
+    """Hashes the namespace and service in a key, which bounds the size of the index."""
+    return hash(tuple(key[len(SERVICES_PREFIX) :].split(b"/", 2)[:2])) % 8192
+
+
 class History:
     """Reads this member's journal. Results reflect its applied state."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._index = _JournalIndex()
 
     async def oldest(self) -> tuple[int, int] | None:
         """Returns the revision and time in ms of the oldest record, or None if the journal is
@@ -119,6 +169,10 @@ class History:
             found: list[HistoryEvent] = []
             prefix = _prefix(of)
             records = view.journal_of(prefix, revision, until, newest_first=newest_first)
+            if isinstance(of, ServiceName | InstanceName):
+                yield from self._index.extend(view)
+                stop = view.revision + 1 if until is None else until
+                records = self._index.search(view, prefix, revision, stop, newest_first)
             for at, record in enumerate(records, 1):
                 if record is not None and _is_of(record.key, prefix, of):
                     event = _to_event(record)

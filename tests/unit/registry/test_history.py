@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
 from dataclasses import replace
 from pathlib import Path
 
@@ -186,3 +188,32 @@ async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> Non
         [then] = (await history.at(PAYMENT, revision=begins.revision)).instances
         assert (then.name.id, then.instance) == ("payment-1", None)
         assert then.problem == "its state at that time is no longer retained"
+
+
+@pytest.mark.parametrize("per_query", [3, 65_536])
+@on_leaping_loop
+async def test_the_index_finds_what_a_scan_finds(tmp_path, monkeypatch, per_query):
+    monkeypatch.setattr("kvstore.registry.history._INDEXED_PER_QUERY", per_query)
+    monkeypatch.setattr("kvstore.registry.history.HISTORY_SLICE_RECORDS", 2)
+    rng = random.Random(1)
+    names = [InstanceName("default", f"s{n // 2}", f"i{n}") for n in range(24)]
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        node, history = registry.node, registry.history
+
+        async def compare(name, **query):
+            scanned = await history.since(None, **query)
+            assert await history.since(name, **query) == [e for e in scanned if e.name == name]
+            of_service = [e for e in scanned if e.name.of == name.of]
+            assert await history.since(name.of, limit=4, **query) == of_service[:4]
+
+        for _ in range(12):
+            for _ in range(10):
+                keys = map(instance_key, rng.sample(names, rng.choice((1, 1, 1, 6))))
+                txn = rpc_pb2.TxnRequest(success=[{"request_put": {"key": key}} for key in keys])
+                await node.write_async(CommandKind.TXN, txn.SerializeToString())
+            start, stop = sorted(rng.sample(range((await history.oldest())[0], node.revision), 2))
+            await asyncio.gather(
+                compare(rng.choice(names), newest_first=True),
+                compare(rng.choice(names), revision=start, until=stop),
+            )
