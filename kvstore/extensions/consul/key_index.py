@@ -114,6 +114,8 @@ class KeyIndex:
         self._sorted = SortedKeys()
         self._size = 0
         self._reload_at = 0.0
+        self.rendered_bytes = 0
+        """The total size of the JSON that `row` has rendered, as a measure of its work."""
 
     @property
     def ready(self) -> bool:
@@ -151,6 +153,7 @@ class KeyIndex:
         entry = assemble_entry(name, values[0], values[1], values[2]).entry
         assert entry is not None
         row = self._rows[key] = KeyRow(json_body(entry.to_json(), pretty=False), entry.modified)
+        self.rendered_bytes += len(row.text)
         return row
 
     def under(self, prefix: bytes, separator: bytes = b"") -> list[bytes] | None:

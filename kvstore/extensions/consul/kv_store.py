@@ -207,25 +207,24 @@ class KeyStore:
         result.is_current = lambda: index.row(stored_key) is row
         return self._node.revision, result
 
-    async def indexed_tree(
-        self, prefix: bytes, *, may_yield: bool = True
-    ) -> RevisionedResult | None:
-        """Like `indexed_key`, for the readable keys with a prefix."""
+    async def indexed_tree(self, prefix: bytes, *, retries: int = 2) -> RevisionedResult | None:
+        """Like `indexed_key`, for the readable keys with a prefix. Also returns None if they
+        change faster than they are rendered."""
         revision, keys = self._node.revision, self.index.under(self._prefix + prefix)
         texts: list[bytes] = []
-        size = yielded_at = 0
+        size, yield_at = 0, self.index.rendered_bytes + limits.PAGE_BYTES
         for key in keys or []:
             if (row := self.index.row(key)) is None:
                 return None
             texts.append(row.text)
             size += len(row.text)
-            if may_yield and size - yielded_at > limits.PAGE_BYTES:
-                yielded_at = size
+            if self.index.rendered_bytes > yield_at:
                 await asyncio.sleep(0)
+                yield_at = self.index.rendered_bytes + limits.PAGE_BYTES
         if keys is None:
             return None
-        if yielded_at and self._node.revision != revision:  # but most rows have now been rendered
-            return await self.indexed_tree(prefix, may_yield=False)
+        if self._node.revision != revision:  # but most rows have now been rendered
+            return await self.indexed_tree(prefix, retries=retries - 1) if retries else None
         if (may_read := self._may_read(prefix)) is not _ANY_KEY:
             pairs = time_sliced(zip(keys, texts, strict=True))
             texts = [text async for each, text in pairs if may_read(each)]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
+from collections import Counter
 
 import pytest
 
-from kvstore.extensions.consul import limits
+from kvstore.extensions.consul import key_index, limits
 from kvstore.extensions.consul.key_index import KeyIndex, SortedKeys
 from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.storage import read_values, write
@@ -129,6 +131,34 @@ async def test_a_large_tree_is_read_at_one_revision(tmp_path):
             assert first["ModifyIndex"] == last["ModifyIndex"]
         for each in writers:
             each.cancel()
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_tree_that_keeps_changing_is_rendered_in_slices(tmp_path, monkeypatch):
+    loop, rows_by_slice, ended = asyncio.get_running_loop(), Counter(), []
+
+    def counted(value, *, pretty):
+        rows_by_slice[len(ended)] += 1
+        loop.call_soon(ended.append, None)
+        time.sleep(0.001)  # lets writes commit during the read
+        return json_body(value, pretty=pretty)
+
+    async with serving(tmp_path) as api:
+        node = (await api.opened.world.leader()).node
+        puts = TxnRequest(success=[put_op(b"/consul/kv/%03d" % each, b"") for each in range(100)])
+        monkeypatch.setattr(key_index, "json_body", counted)
+        monkeypatch.setattr(limits, "PAGE_BYTES", 100)  # two rows
+        while not rows_by_slice:  # until the index is loaded
+            await write(node, puts)
+            await api.get("kv/000")
+        for _ in range(2):
+            await write(node, puts)
+            read = asyncio.create_task(api.get("kv/?recurse"))
+            while not read.done():
+                await write(node, puts)
+            assert list(Counter(each["ModifyIndex"] for each in await read).values()) == [100]
+        assert max(rows_by_slice.values()) <= 4
 
 
 @on_loop
