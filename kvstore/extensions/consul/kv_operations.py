@@ -99,7 +99,7 @@ class PendingKeys:
                 with_value = operation.verb in _RETURNS_VALUE
                 results += [(position, entry, with_value) for entry in verb(self, operation)]
             except PreconditionError as error:
-                errors.append((position, error))
+                errors.append((position, error.with_traceback(None)))
         return KvOutcome(results, errors)
 
     def _rejection(self, op: KvOperation) -> PreconditionError | None:

@@ -244,7 +244,7 @@ class CatalogOperations:
                 visible = self._authorize(operation, pending)
                 build_result = pending.run(operation)
             except PreconditionError as error:
-                self.errors.append((position, error))
+                self.errors.append((position, error.with_traceback(None)))
             else:
                 if build_result is not None and visible:
                     self.results.append((position, build_result))

@@ -17,10 +17,13 @@ from types import FunctionType
 from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from kvstore.client import Client
 from kvstore.client.registry import Instance
+from kvstore.extensions.consul.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
 from tests.support.time_limits import within_s
+from tests.unit.extensions.consul.api import serving
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_daemon import address, log  # noqa: F401
+from tests.unit.store.node.on_loop import on_loop
 
 MEMBER_PACKAGES = (
     "kvstore.frontends",
@@ -81,3 +84,32 @@ def test_closed_connections_leave_no_cycles(log: Log, tmp_path: Path) -> None:  
         assert young_garbage() == {}
     finally:
         gc.enable()
+
+
+def test_consul_filters_leave_no_cycles() -> None:
+    """In the compiled build, a function's closures share one object with its variables."""
+    gc.disable()
+    try:
+        gc.collect(0)
+        assert read_filter('Status == passing and not ("a" in ServiceTags or Node != b)', CHECKS)
+        assert gc.collect(0) == 0
+    finally:
+        gc.enable()
+
+
+@on_loop
+async def test_consul_transactions_leave_no_cycles(tmp_path: Path) -> None:
+    node = {"Node": {"Verb": "set", "Node": {"Node": "n", "Address": "127.0.0.1"}}}
+    service = {"Service": {"Verb": "set", "Node": "n", "Service": {"ID": "s", "Service": "s"}}}
+    async with serving(tmp_path) as api:
+        gc.disable()
+        try:
+            gc.collect(0)
+            await api.put("txn", [node, service])
+            assert young_garbage() == {}
+            missing = {"Node": {"Verb": "get", "Node": {"Node": "missing"}}}
+            assert (await api.request("PUT", "txn", [missing])).status == 409
+            assert (await api.request("PUT", "kv/a?cas=5")).text == "false"
+            assert young_garbage() == {}
+        finally:
+            gc.enable()
