@@ -44,6 +44,7 @@ from kvstore.extensions.consul.view import (
     topic_of,
 )
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance, node_of
@@ -353,10 +354,14 @@ class ServiceReader:
         elif not may_read(req.permissions, service):
             empty = SharedBody(json_list((), pretty=query.pretty))
             return self._result(req, topic, index, empty, lambda: True)
-        body = self._cache.get(query) or await self._render(query, predicate)
+        # Filters vary without bound, so a filtered body is cached once its request is repeated.
+        caches = predicate is None or exchange_of(req.request) is not None
+        body = self._cache.get(query) or await self._render(query, predicate, caches=caches)
         return self._result(req, topic, index, body, self._cache.validator(query, body))
 
-    async def _render(self, query: ServiceQuery, predicate: Predicate | None) -> SharedBody:
+    async def _render(
+        self, query: ServiceQuery, predicate: Predicate | None, *, caches: bool
+    ) -> SharedBody:
         """Builds and caches a body. For a small service, it does not yield to the event loop."""
         renderer, depends_on = self._renderer, self.service_dependencies(query.service)
         service = self._catalog.service(query.service)
@@ -364,7 +369,7 @@ class ServiceReader:
             body, size = _sized(
                 SharedBody(renderer.body(query, renderer.matches(query, predicate)))
             )
-            if service is not None:  # lookups of arbitrary names must not fill the cache
+            if caches and service is not None:  # lookups of arbitrary names must not fill the cache
                 self._cache.put(query, body, size, depends_on)
             return body
 
