@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, TypeAlias
 
 from kvstore import errors
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
@@ -96,6 +96,8 @@ class LeaseCalls:
             done(None, error)
         elif not self._core.is_leader:
             self._peer_rpc.renew(lease_id, done, self._method(permitted))
+        elif permitted and (ttl_s := self._core.try_renew(lease_id)):
+            done(ttl_s, None)
         else:
             forward = partial(self.keep_alive, lease_id, done, permitted)
             self._keep_alive_here(lease_id, partial(_forward_if_deposed, forward, done), permitted)
@@ -113,9 +115,9 @@ class LeaseCalls:
         read, because reusing a confirmation relies on clocks.
         """
         core = self._core
-        if not core.is_leader or self._disk_monitor.fenced or self._node.stopped:
+        if not core.is_leader or core.applier.machine.auth.enabled:
             return 0
-        if core.applier.machine.auth.enabled:
+        if self._disk_monitor.fenced or self._node.stopped:
             return 0
         ttl_s = core.try_renew(lease_id)
         if ttl_s:
@@ -268,11 +270,8 @@ class LeaseCalls:
 # permission change that was acknowledged before the renewal arrived.
 
 
-class _Request(NamedTuple):
-    lease_id: int
-    caller: Caller
-    on_checked: Callable[[], object]
-    done: Done[int]
+_Request: TypeAlias = "tuple[int, Caller, Callable[[], object], Done[int]]"
+"""The arguments of `RenewalBatcher.add`."""
 
 
 class RenewalBatcher:
@@ -294,7 +293,7 @@ class RenewalBatcher:
     ) -> None:
         """Queues a renewal. Calls `on_checked` after the permission check, whatever its result, and
         then `done` with the TTL or the error."""
-        self._next.append(_Request(lease_id, caller, on_checked, done))
+        self._next.append((lease_id, caller, on_checked, done))
         if len(self._next) >= RENEWAL_BATCH:
             self._start()
         elif self._scheduled is None:
@@ -311,7 +310,7 @@ class RenewalBatcher:
         batch, self._next = self._next, []
         self._batches += 1
         self._in_flight = len(batch)
-        renewals = [(request.caller.principal, request.lease_id) for request in batch]
+        renewals = [(caller.principal, lease_id) for lease_id, caller, _, _ in batch]
         self._users.check_renewals(renewals, partial(self._checked, self._batches, batch))
 
     def _checked(

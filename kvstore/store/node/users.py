@@ -98,16 +98,14 @@ def _check_leases(
 
 
 def _denials(renewals: _Renewals, view: StateView) -> Job[list[EtcdError | None]]:
-    denials: list[EtcdError | None] = []
-    for principal, lease_id in renewals:
+    denials: list[EtcdError | None] = [None] * len(renewals)
+    for at, (principal, lease_id) in enumerate(renewals if view.auth.enabled else ()):
         try:
-            yield from _check_leases(principal, (lease_id,), True, view)
+            yield from view.permit_leases(principal, (lease_id,), writing=True)
         except EtcdError as error:
             detach(error)
-            denials.append(error)
-        else:
-            denials.append(None)
-        if len(denials) % SLICE_VALUES == 0:
+            denials[at] = error
+        if (at + 1) % SLICE_VALUES == 0:
             yield
     return denials
 
