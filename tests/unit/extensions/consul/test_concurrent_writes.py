@@ -141,12 +141,12 @@ async def test_locking_conflicts_only_with_writes_that_affect_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     competing: list[str] = []
-    write, values = kv_store.write, count()
+    write, values = kv_store.write_encoded, count()
 
     async def overtaken(*args: Any) -> int:
         """Lets the competing requests commit first: a plain write every time, others once."""
         with monkeypatch.context() as patch:
-            patch.setattr(kv_store, "write", write)
+            patch.setattr(kv_store, "write_encoded", write)
             for query in competing:
                 await api.put(f"kv/k?{query}", next(values))
         if "" not in competing:
@@ -162,7 +162,7 @@ async def test_locking_conflicts_only_with_writes_that_affect_it(
     async with serving(tmp_path) as api:
         created = [await api.request("PUT", "session/create", {"Checks": []}) for _ in range(2)]
         one, two = (json_of(each)["ID"] for each in created)
-        monkeypatch.setattr(kv_store, "write", overtaken)
+        monkeypatch.setattr(kv_store, "write_encoded", overtaken)
         assert await state_after(f"acquire={one}", "") == (one, 1)
         assert await state_after(f"release={one}", "") == (None, 0)
         assert await state_after(f"acquire={one}", f"acquire={two}", f"release={two}") == (one, 2)
