@@ -54,7 +54,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Skips tests marked `patches` on the compiled build, where calls cannot be monkeypatched."""
-    from kvstore.server.versions import build
+    from kvstore.base.versions import build
 
     if build() == "compiled":
         skip = pytest.mark.skip(

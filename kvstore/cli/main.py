@@ -99,7 +99,7 @@ def _server_usage_code() -> int:
 
 def _print_version(ctx: click.Context, _parameter: click.Parameter, requested: bool) -> None:
     if requested:
-        from kvstore.server.versions import version_text
+        from kvstore.base.versions import version_text
 
         click.echo(version_text())
         ctx.exit()

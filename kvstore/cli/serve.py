@@ -11,12 +11,12 @@ from typing import NoReturn
 import click
 
 from kvstore.base import faults
+from kvstore.base.versions import version_text
 from kvstore.server.config import ServerConfig, build_config
 from kvstore.server.exits import ExitCode
 from kvstore.server.flagdoc import help_text
 from kvstore.server.logging import start_logging
 from kvstore.server.settings import UsageError, read_settings
-from kvstore.server.versions import version_text
 
 
 class _ServeCommand(click.Command):

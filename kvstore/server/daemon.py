@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from kvstore import __version__
 from kvstore.base.metrics import Metrics
+from kvstore.base.versions import PROTOCOL_VERSION, build, build_id
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.registry import Registry
@@ -45,7 +46,6 @@ from kvstore.server.shutdown import (
 )
 from kvstore.server.startup import GrpcServer, start_grpc_server
 from kvstore.server.systemd import Supervisor
-from kvstore.server.versions import PROTOCOL_VERSION, build
 from kvstore.server.watchdog import Watchdog
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
@@ -308,6 +308,7 @@ def _log_startup(config: ServerConfig) -> None:
         "starting",
         extra={
             "version": __version__,
+            "build_id": build_id(),  # computed now, because an upgrade replaces the files
             "protocol_version": PROTOCOL_VERSION,
             "python": platform.python_version(),
             "build": build(),

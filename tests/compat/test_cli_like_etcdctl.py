@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore import __version__
 from tests.compat.test_etcdctl import ALL_SCRIPTS, Difference, recorded, run_script, unexplained
 from tests.support import preloaded
 from tests.support.tools import require
@@ -75,7 +76,7 @@ DIFFERENCES: list[tuple[Difference, str]] = [
         Difference(
             "maintenance",
             ("etcdctl version: 3.4.23", "API version: 3.4"),
-            ("kvstore version: 0.2.0", "API version: 3.6"),
+            (f"kvstore version: {__version__}", "API version: 3.6"),
         ),
         "different binary and version",
     ),

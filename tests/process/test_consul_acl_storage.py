@@ -83,4 +83,4 @@ def test_tokens_wait_for_an_old_member(tmp_path):
         last.variables = old
         last.start(wait=False)
         assert last.wait() != 0
-        assert "a build that supports Consul's ACL tokens" in last.log()
+        assert "requires kvstore 1.0.0 or later" in last.log()

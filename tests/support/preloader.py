@@ -52,6 +52,7 @@ def preload() -> None:
             importlib.import_module(found.name)
     for name in (*LIBRARIES, "kvstore.server.daemon", "kvstore.store.storage.check"):
         importlib.import_module(name)
+    importlib.import_module("kvstore.base.versions").build_id()
     del sys.modules[COMMAND]
     gc.collect()
     gc.freeze()

@@ -16,7 +16,7 @@ from types import ModuleType
 import pytest
 
 import kvstore
-from kvstore.server.versions import version_text
+from kvstore.base.versions import build_id, version_text
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -72,6 +72,7 @@ def test_pure_python_build_reports_the_reason(
     assert backend.why_plain() == "built with KVSTORE_COMPILE=0"
     assert backend.get_requires_for_build_wheel() == []
 
+    assert build_id() in version_text()
     monkeypatch.setattr(kvstore, "__file__", str(tmp_path / "__init__.py"))
     assert "(" not in version_text()
     (tmp_path / "why_plain.txt").write_text("no C compiler was found\n")
@@ -105,6 +106,28 @@ def test_compiler_failure_falls_back_to_pure_python(tmp_path: Path) -> None:
         tops = {name.partition("/")[0] for name in packed.namelist()}
         assert tops == {"kvstore", "raft", f"kvstore-{kvstore.__version__}.dist-info"}
         assert not [name for name in packed.namelist() if name.endswith((".c", ".so", ".h"))]
+
+
+def test_the_build_id_depends_only_on_the_sources(tmp_path, monkeypatch):
+    def identify(directory, files):
+        for name, text in files.items():
+            (tmp_path / directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / directory / name).write_text(text)
+        monkeypatch.setattr(kvstore, "__file__", str(tmp_path / directory / "kvstore/__init__.py"))
+        return build_id.__wrapped__()
+
+    sources = {"kvstore/store/a.py": "a = 1", "raft/b.py": "b = 1"}
+    original = identify("checkout", sources)
+    assert identify("installed", {**sources, "raft/b.so": "x", "other/c.py": "c"}) == original
+    for name in sources:
+        assert identify("changed", {**sources, name: "changed"}) != original
+
+
+def test_the_chart_has_the_version_of_the_package():
+    chart = (ROOT / "deploy/helm/kvstore/Chart.yaml").read_text()
+    assert (
+        re.findall(r'(?m)^(?:version|appVersion): "?([\w.]+)', chart) == [kvstore.__version__] * 2
+    )
 
 
 def test_long_description_has_no_relative_links(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from kvstore import __version__
+from kvstore.base.versions import PROTOCOL_VERSION
 from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
-from kvstore.server.versions import PROTOCOL_VERSION
 
 _SHELLS = ("bash", "zsh", "fish")
 

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
-from kvstore import __version__
 from kvstore.base.sanitize import escape_unprintable, without_credentials
+from kvstore.base.versions import build_id
 from kvstore.extensions.doctor.checks import Results, run_checks, status_of
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 
@@ -52,7 +52,7 @@ def as_json(cluster: ClusterObservation, results: Results) -> str:
     document = {
         "status": overall_status(results),
         "time": cluster.time,
-        "doctor_version": __version__,
+        "doctor_version": build_id(),
         "checks": {
             name: {"status": status_of(findings), "findings": [each._asdict() for each in findings]}
             for name, findings in results.items()

@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from kvstore import __version__
 from kvstore.base.audit_events import AuditRules, service_rules
 from kvstore.base.extension import installed, prefix_flags
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.sanitize import without_credentials
+from kvstore.base.versions import build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
@@ -54,7 +54,7 @@ class DiagnosticsService(GrpcService):
             )
         response = pb.ReportResponse(
             time_ms=self._node.wall_ms(),
-            version=__version__,
+            version=build_id(),
             platform=f"Python {platform.python_version()} {platform.system()} {platform.machine()}",
             auth_enabled=self._interceptors.authenticator.auth.enabled,
             flags=self.flags,

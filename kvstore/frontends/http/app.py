@@ -20,6 +20,7 @@ from prometheus_client.samples import Sample
 from kvstore.base.extension import installed
 from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
+from kvstore.base.versions import build_id
 from kvstore.frontends.http.api_base import plain_text
 from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
@@ -131,6 +132,7 @@ class _Endpoints:
                     "etcdserver": status.version,
                     "etcdcluster": self._node.cluster_version or "not_decided",
                     "storage": status.storage_version or "unknown",
+                    "kvstore": build_id(),
                 }
             ),
             content_type="application/json",

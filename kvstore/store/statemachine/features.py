@@ -57,11 +57,11 @@ KNOWN: Final[dict[str, str]] = {
     AUTH: "0.2.0",
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
-    ACL_TOKENS: "0.2.0 (a build that supports Consul's ACL tokens)",
-    RAISE_REVISION: "0.2.0 (a build that has import-zookeeper --raise-revision)",
+    ACL_TOKENS: "1.0.0",
+    RAISE_REVISION: "1.0.0",
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
-    ZOOKEEPER_SECURITY: "0.2.0 (a build that has --zookeeper-jaas-file)",
-    LEASE_CHECKPOINTS: "0.2.0 (a build newer than commit a012ac6f)",
+    ZOOKEEPER_SECURITY: "1.0.0",
+    LEASE_CHECKPOINTS: "1.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 

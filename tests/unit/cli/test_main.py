@@ -29,12 +29,13 @@ def test_version_includes_the_protocol_version() -> None:
     lines = CliRunner().invoke(cli, ["--version"]).output.splitlines()
     assert lines[0] == f"kvstore Version: {__version__}"
     assert lines[1].startswith("etcd Protocol Version: 3.6.")
+    assert "etcd Version: 3.6.0" in lines
     assert f"Build: {chosen()}" in lines
     assert CliRunner().invoke(cli, ["serve", "--version"]).output.splitlines() == lines
 
 
 def test_the_protocol_version_is_the_one_that_the_node_reports() -> None:
-    from kvstore.server.versions import PROTOCOL_VERSION
+    from kvstore.base.versions import PROTOCOL_VERSION
     from kvstore.store.node.maintenance import CLUSTER_VERSION
 
     assert PROTOCOL_VERSION == CLUSTER_VERSION

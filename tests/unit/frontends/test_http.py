@@ -15,6 +15,7 @@ import pytest
 
 from kvstore.base import listeners
 from kvstore.base.metrics import FastHistogram, Metrics
+from kvstore.base.versions import build_id
 from kvstore.errors import DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.collectors import (
@@ -288,7 +289,7 @@ def test_methods_other_than_get_return_405_with_allow(path: str, method: str) ->
 
 def test_version_with_and_without_a_cluster_version() -> None:
     assert get(FakeNode(), "/version")[1] == (
-        '{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0"}'
+        f'{{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0","kvstore":"{build_id()}"}}'
     )
     assert '"etcdcluster":"not_decided"' in get(FakeNode(cluster_version=""), "/version")[1]
 

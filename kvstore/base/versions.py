@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -19,6 +20,17 @@ def build() -> str:
     return "source" if core and str(core.origin).endswith(".py") else "compiled"
 
 
+@cache
+def build_id() -> str:
+    """Returns the version and a hash of the sources, as they were at the first call."""
+    from hashlib import sha256
+
+    root, digest = Path(kvstore.__file__).parents[1], sha256()
+    for path in sorted(each for top in ("kvstore", "raft") for each in root.glob(f"{top}/**/*.py")):
+        digest.update(path.read_bytes())
+    return f"{__version__}+{digest.hexdigest()[:12]}"
+
+
 def uncompiled_reason() -> str:
     """Returns why this installation was not compiled, or "" if it was or is a source checkout."""
     note = Path(kvstore.__file__).with_name("why_plain.txt")
@@ -32,6 +44,8 @@ def version_text() -> str:
         (
             f"kvstore Version: {__version__}",
             f"etcd Protocol Version: {PROTOCOL_VERSION}",
+            f"etcd Version: {PROTOCOL_VERSION}",  # the line that scripts for etcd look for
+            f"Build ID: {build_id()}",
             f"Python Version: {platform.python_version()}",
             f"Build: {build()}" + (f" ({reason})" if reason else ""),
             f"OS/Arch: {platform.system().lower()}/{platform.machine()}",
