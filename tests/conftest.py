@@ -1,6 +1,7 @@
 """Global test setup: selects the build and lets child processes receive SIGINT."""
 
 import gc
+import os
 import signal
 from collections.abc import Generator
 from contextlib import nullcontext
@@ -46,20 +47,37 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
+def _fail_if_skipped(report):
+    """With KVSTORE_REQUIRE_ALL=1, turns a skip into a failure."""
+    is_required = os.environ.get("KVSTORE_REQUIRE_ALL") == "1"
+    if is_required and report.skipped and not hasattr(report, "wasxfail"):
+        report.outcome = "failed"
+        report.longrepr = f"{report.longrepr[-1]}, but KVSTORE_REQUIRE_ALL=1 allows no skips"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    return _fail_if_skipped((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return _fail_if_skipped((yield))
+
+
 def pytest_collection_finish() -> None:
     """Freezes the collected tests and their imports so that the garbage collector skips them."""
     gc.collect()
     gc.freeze()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skips tests marked `patches` on the compiled build, where calls cannot be monkeypatched."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Omits tests marked `patches` on the compiled build, where calls cannot be monkeypatched."""
     from kvstore.base.versions import build
 
     if build() == "compiled":
-        skip = pytest.mark.skip(
-            reason="monkeypatches code that the compiled build binds statically"
+        config.hook.pytest_deselected(
+            items=[it for it in items if it.get_closest_marker("patches")]
         )
-        for item in items:
-            if item.get_closest_marker("patches") is not None:
-                item.add_marker(skip)
+        items[:] = [it for it in items if not it.get_closest_marker("patches")]
