@@ -99,6 +99,25 @@ def test_container_lifecycle(client: Client, container: str) -> None:
     assert removal_reasons()[2:] == [signalled, f"container {name} exited with code 3"]
 
 
+@pytest.mark.timeout(1800)
+def test_the_compose_cluster_keeps_its_data() -> None:
+    compose = ("compose", "--project-name=kvstore-test", f"--file={ROOT / 'docker-compose.yml'}")
+    endpoints = [f"127.0.0.1:{port}" for port in (2379, 22379, 32379)]
+    docker(*compose, "build", "n1", timeout_s=1500)
+    try:
+        docker(*compose, "up", "--wait")
+        with Client(endpoints[0]) as client:
+            client.put("greeting", "hello")
+        docker(*compose, "kill")
+        docker(*compose, "down")
+        docker(*compose, "up", "--wait")
+        for each in endpoints:
+            with Client(each) as client:
+                assert client.get("greeting").value == b"hello"
+    finally:
+        docker(*compose, "down", "--volumes")
+
+
 @pytest.fixture
 def sidecars() -> Iterator[None]:
     """Starts the containers of examples/sidecars.yml as its header comment describes."""

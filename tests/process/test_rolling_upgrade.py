@@ -16,17 +16,21 @@ from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = pytest.mark.process
+RECENT = ("96ce8cac", "a012ac6f")
 
 
-def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path) -> None:
-    old = {"PYTHONPATH": str(commits.require(commits.FORMAT_1, tmp_path / "old"))}
+@pytest.mark.parametrize(
+    "commit", [commits.FORMAT_1, *(pytest.param(each, marks=pytest.mark.slow) for each in RECENT)]
+)
+def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path, commit: str) -> None:
+    old = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
     # Frequent hash checks between the versions must not report corruption.
     cluster = make_cluster(tmp_path, size=3, extra=["--compact-hash-check-time=300ms"])
     for server in cluster.servers:
         server.variables = old
     with cluster, Writers(cluster) as writers:
         first, second, third = cluster.servers
-        assert '"transport"' in first.log(), "only the old version logs this at startup"
+        assert "build_id" not in first.log(), "only the current version logs this at startup"
 
         def restart(server: Server, variables: dict[str, str]) -> None:
             assert server.stop() == 0
@@ -54,6 +58,7 @@ def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path) -> None:
             return hashes
 
         restart(first, {})
+        assert "build_id" in first.log()
         restart(second, {})
         restart(second, old)
         restart(second, {})
@@ -75,10 +80,11 @@ def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_works_with_one_member_of_96ce8cac(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", RECENT)
+def test_a_cluster_works_with_one_old_member(tmp_path: Path, commit: str) -> None:
     cluster = make_cluster(tmp_path, size=3)
     old = cluster.servers[0]
-    old.variables = {"PYTHONPATH": str(commits.require("96ce8cac", tmp_path / "old"))}
+    old.variables = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
     with cluster, ExitStack() as stack:
         clients = [stack.enter_context(Client(each.endpoint)) for each in cluster.servers]
         for port, client in enumerate(clients, 1):

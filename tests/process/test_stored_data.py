@@ -12,6 +12,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Status
 from kvstore.store.storage.check import check_data_dir
+from tests.stored import make
 from tests.stored.contents import read, start
 from tests.support.command import kvstore
 from tests.support.servers import Cluster, make_cluster
@@ -80,6 +81,19 @@ def test_stored_backup_and_a_current_backup_restore_completely(
             assert without_members(read(server.endpoint)) == expected, attempt
             backup = tmp_path / f"{attempt}.db"
             kvstore(f"--endpoints={server.endpoint}", "snapshot", "save", str(backup))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["036e17f", "610a8519", "34926f14", "96ce8cac", "a012ac6f"])
+def test_data_and_backups_of_later_commits(commit, tmp_path, tmp_path_factory):
+    make.main(commit, tmp_path)
+    for name in ("stopped", "killed"):
+        test_stored_data_opens_and_accepts_writes(
+            tmp_path / f"{name}.tar.xz", tmp_path_factory.mktemp(name)
+        )
+    test_stored_backup_and_a_current_backup_restore_completely(
+        tmp_path, tmp_path_factory.mktemp("backup")
+    )
 
 
 def restored(backup: Path, directory: Path) -> Cluster:
