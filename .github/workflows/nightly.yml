@@ -1,0 +1,44 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  stages:
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - seeds
+          - mutants determinism checkers properties logs crashes fuzz
+          - nemesis faultpoints stores bounds servers policies growth
+          - soak
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: debian:12
+      # The tests create network namespaces and mount file systems.
+      options: --privileged --init
+    steps:
+      - run: |
+          apt-get update -q
+          apt-get install -y -q ca-certificates git make procps python3-venv xz-utils
+          git config --system --add safe.directory '*'
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # the upgrade tests run earlier commits
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make release-check STAGES="${{ matrix.stages }}"
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: counts-${{ strategy.job-index }}
+          path: build/release-check
