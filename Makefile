@@ -7,7 +7,7 @@ SEED ?= 1
 PROFILE ?= long
 REPORT = $(PY) -m tests.sim.report $(COUNTS) --html $(COUNTS)/report.html
 
-.PHONY: help run docs docs-serve compiled wheel try-wheel release test test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
+.PHONY: help run docs docs-serve compiled wheel try-wheel release release-check test test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -36,6 +36,10 @@ try-wheel: wheel ## Install the wheel into a fresh environment and smoke-test it
 
 release: setup-dev ## Build and test all release artifacts in dist/release, for every installed Python (30 minutes)
 	@scripts/release
+
+release-check: setup-dev ## Run or resume every check of a release (many hours); accepts STAGES and MINUTES
+	@scripts/install-test-tools
+	$(PY) -m tests.release.gate $(if $(MINUTES),--minutes $(MINUTES)) $(STAGES)
 
 test: setup-dev ## Run the regular test suite (see `nightly` for the long campaigns)
 	@scripts/test

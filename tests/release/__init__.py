@@ -1,0 +1,1 @@
+"""The release check, which runs every other check."""

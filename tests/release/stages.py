@@ -1,0 +1,77 @@
+"""The stages of `make release-check`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tests.sim import stages as nightly
+
+
+class Stage(NamedTuple):
+    """A Bash command that runs in the checkout.
+
+    `$STATE` is a directory for its progress on the current code, `$UNTIL` the Unix time after which
+    it should start no further test, and `$MINUTES` the time until then.
+    """
+
+    name: str
+    command: str
+    progress: str = ""
+    """For a resumable stage, its `Progress` file in `$STATE`."""
+    needs: tuple[str, ...] = ()
+    """Keys of `PREREQUISITES`."""
+
+
+PREREQUISITES = {
+    "a Docker engine": "docker info",
+    "the nginx:alpine image": "docker image inspect nginx:alpine || docker pull nginx:alpine",
+}
+"""What the check cannot install, and a command that succeeds if the host has it."""
+
+_DOCKER = "tests/compat/test_docker.py"
+_UPGRADES = "tests/*/test_*_upgrade.py"
+_FORMATS = "tests/process/test_stored_data.py"
+_ENGINE = ("a Docker engine",)
+
+
+def _pytest(name: str, arguments: str, needs: tuple[str, ...] = ()) -> Stage:
+    resuming = '-p tests.support.pieces --progress="$STATE/progress" --until="$UNTIL"'
+    command = f"python -m pytest -q --timeout 1800 {resuming} {arguments}"
+    return Stage(name, command, "progress", needs)
+
+
+def _nightly(stage: nightly.Stage) -> Stage:
+    # With a time limit, the simulator would run new seeds until that time.
+    limit = "" if stage is nightly.SEEDS else '--minutes "$MINUTES"'
+    command = f'python -m tests.sim.nightly --counts "$STATE" {limit} {stage.name}'
+    return Stage(stage.name, command, f"{stage.name}/{nightly.PROGRESS}")
+
+
+def _differential(name: str, options: str, secured: str) -> Stage:
+    command = f"python -m tests.compat.{name}_differential {options}"
+    return Stage(f"{name}-differential", f"{command}; {command} {secured}")
+
+
+STAGES = (
+    Stage("ci", 'git clone -q . "$STATE/clone"; "$STATE/clone/.ci/run"; rm -rf "$STATE/clone"'),
+    Stage("workflows", "actionlint"),
+    _pytest("upgrades", _UPGRADES),
+    _pytest("formats", _FORMATS),
+    _pytest("etcd-differential", "tests/props/test_machine_against_etcd.py"),
+    _differential("consul", "--operations 10000", "--acls"),
+    _differential("zookeeper", "--operations 100000 --members 3", "--security optional"),
+    # The other stages run the files that this one omits.
+    _pytest("long", f"-m slow --ignore={_DOCKER} --ignore={_FORMATS} --ignore-glob='{_UPGRADES}'"),
+    *map(_nightly, nightly.STAGES),
+    *(
+        Stage(f"python-{version}", f"PYTHONS=python{version} scripts/test-pythons")
+        for version in ("3.11", "3.12", "3.13", "3.14")
+    ),
+    *(
+        Stage(f"{age}-dependencies", f"PYTHONS=python3.11 RESOLUTION={which} scripts/test-pythons")
+        for age, which in (("oldest", "lowest-direct"), ("newest", "highest"))
+    ),
+    _pytest("compose", f"{_DOCKER} -k 'not unmodified_images'", _ENGINE),
+    _pytest("compose-sidecars", f"{_DOCKER} -k unmodified_images", tuple(PREREQUISITES)),
+    Stage("artifacts", "helm version; make release", needs=_ENGINE),
+)
