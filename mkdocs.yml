@@ -69,6 +69,7 @@ nav:
           - how-to/install.md
           - how-to/helm.md
           - how-to/operations.md
+          - how-to/upgrade.md
           - how-to/production-checklist.md
           - how-to/cluster-membership.md
           - how-to/backup-and-restore.md
