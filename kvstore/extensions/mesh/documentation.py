@@ -132,8 +132,6 @@ as `/files/a`, list the allowed paths instead of the denied ones.
 A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
 has a route that matches or rewrites paths and needs no API key.
 
-Upgrade all members before you set the type, because older ones ignore it and do not store it.
-
 ## JWT signing keys
 
 If a [RequestAuthentication](#requestauthentication) has an `issuer` but neither `jwks` nor
@@ -156,7 +154,7 @@ If a [RequestAuthentication](#requestauthentication) has an `issuer` but neither
 * **Revocation.** A key set without a usable key revokes the issuer's keys: its tokens get 401
   within six minutes. Invalid keys are skipped, also in `jwks`.
 * **With `jwksUri`**, the agent fetches that URL with the same limits, refresh and revocation, but
-  allows symmetric keys. An Envoy without a current agent fetches the URL itself, and keeps its
+  allows symmetric keys. An Envoy without an agent fetches the URL itself, and keeps its
   cached keys when the set becomes empty.
 """
 _AT_GATEWAYS = """\

@@ -87,7 +87,7 @@ def load_state(txn: ReadTxn) -> AppliedState:
     written = txn.get(META, _FORMAT_KEY)
     if written not in (None, _FORMAT, _FORMAT_WITH_FEATURES):
         raise FormatError(
-            f"the store has format {written!r}, but this version reads {_FORMAT!r}; run the "
+            f"the store has format {written!r}, which this version cannot read; run the "
             "version that wrote it, or replace the member"
         )
     features = unpack_features(txn.get(META, _FEATURES_KEY))

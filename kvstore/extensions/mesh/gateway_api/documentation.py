@@ -105,7 +105,7 @@ share of the weight, even if that share fails:
 - **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
   their main port, or on the Service's only port. `mesh lint` warns if there are several.
 - **UDP weights apply to senders**, not to single datagrams: a hash of the sender's address and port
-  selects the backend. A UDPRoute has at most 16 backends; older members ignore one with several.
+  selects the backend. A UDPRoute has at most 16 backends.
 - A `Hostname` backend without a ServiceEntry is resolved through DNS; a failure returns 503.
 
 ## Namespace selectors
@@ -123,7 +123,6 @@ Every namespace also has the label `kubernetes.io/metadata.name`, which is alway
 labels change, running gateways attach and detach routes immediately. Labels control which users can
 publish routes, so grant write permission on `/kvstore/mesh/namespace/` only to Gateway owners.
 `mesh apply` skips the Namespaces in other users' files, with a warning.
-Upgrade all members first: an older one ignores a Gateway that selects by any other label.
 
 ## Differences from Kubernetes
 
@@ -140,8 +139,6 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   and only the second is `Conflicted`. The specification rejects both, which would close a port that
   is in use. Conflicts between ListenerSets follow the specification.
 - Registering an instance [creates a backend](#backends); a Service resource is optional.
-- Members that predate these kinds list them as unreadable and do not send them to proxies.
-  Upgrade all members before you apply the first one.
 
 The `kvstore/…` annotations of a [VirtualService](mesh-resources.md#at-gateways) also work on an
 HTTPRoute or GRPCRoute.
