@@ -131,9 +131,9 @@ class Target:
         rate, p99_ms = sum(each.rate for each in found), max(each.p99_ms for each in found)
         return Run(rate, cpu_us, p99_ms, found[0].response_bytes)
 
-    def after_change(self, row: Row, _seconds: int) -> Run:
-        """Returns the median of five requests. `p99_ms` is the longest wait of another request
-        during the one before them, which in the first round finds nothing cached."""
+    def after_change(self, row: Row, seconds: int) -> Run:
+        """Returns the median of at least five requests. `p99_ms` is the longest wait of another
+        request during the one before them, which in the first round finds nothing cached."""
 
         def timed() -> tuple[float, float]:
             body = self.catalog.registration(0, 0)
@@ -149,7 +149,11 @@ class Target:
                 longest_ms = max(longest_ms, self._time_ms("status/leader"))
                 time.sleep(0.002)
             first.result()
-        times, cpu = zip(*(timed() for _ in range(5)), strict=True)
+        samples: list[tuple[float, float]] = []
+        deadline = time.monotonic() + seconds / 2
+        while len(samples) < 5 or time.monotonic() < deadline:
+            samples.append(timed())
+        times, cpu = zip(*samples, strict=True)
         return Run(median(times), median(cpu), longest_ms)
 
     def _time_ms(self, path: str) -> float:
