@@ -517,7 +517,9 @@ class ConsulView:
             topics |= {topic_of("health", service) for service in services}
         if before.meta != after.meta:  # `?node-meta` selects checks too
             topics |= {topic_of("checks", service) for service in services}
-            topics |= {topic_of("state", status) for status in (ANY_STATE, *STATUSES)}
+            is_failing = name in self.failing or name in self.failing_nodes
+            statuses: Sequence[str] = STATUSES if is_failing else ("passing",)
+            topics |= {topic_of("state", status) for status in (ANY_STATE, *statuses)}
         then, now = _visible_checks(before.check_states()), _visible_checks(after.check_states())
         if _is_failing(now):
             self.failing_nodes.add(name)

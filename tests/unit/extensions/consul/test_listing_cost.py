@@ -124,3 +124,18 @@ async def test_cached_keys_are_denied_after_the_token_is_deleted(tmp_path):
             assert await app.get(path)
         await root.request("DELETE", f"acl/token/{(await app.get('acl/token/self'))['AccessorID']}")
         assert [(await app.request("GET", path)).status for path in paths] == [403] * len(paths)
+
+
+@pytest.mark.parametrize("service", ["", "x"])
+@pytest.mark.parametrize("status", ["passing", "critical"])
+@on_loop
+async def test_node_metadata_advances_only_the_lists_with_the_node(tmp_path, service, status):
+    async with serving(tmp_path) as api:
+        await set_check(api, "a", service, status)
+        path = "health/state/critical?node-meta=rack:1"
+        before = await api.index(path)
+        body = {"Node": "a", "Address": "10.0.0.1", "NodeMeta": {"rack": "1"}}
+        await api.put("catalog/register", body)
+        assert (
+            (await api.index(path) > before) == bool(await api.get(path)) == (status != "passing")
+        )
