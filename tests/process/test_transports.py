@@ -80,6 +80,10 @@ def test_canceled_calls_do_not_leak_memory(server: Server) -> None:
                 for call in calls:
                     call.cancel()
                 await asyncio.gather(*calls, return_exceptions=True)
+        # grpcio has one queue of events per process. Those of the canceled calls must be consumed
+        # here, or each would raise an error in the event loop of a later test.
+        async with grpc.aio.insecure_channel(server.endpoint, options=OPTIONS) as connection:
+            await connection.unary_unary(PUT)(request, wait_for_ready=True)
 
     asyncio.run(play(3))
     before = rss_mib(server)
