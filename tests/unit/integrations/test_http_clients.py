@@ -225,9 +225,14 @@ def test_service_without_instances_is_usable_once_one_registers(site: Site, libr
 @every_library
 def test_timeouts(site: Site, library) -> None:
     slow, good = site.add("hang"), site.add()
-    short_attempts = site.in_order(library, retry=RetryPolicy(first_s=0.001, attempt_s=0.1))
-    until(lambda: succeeds(short_attempts, library))
-    assert slow.received
+
+    def fails_over_after_sending() -> bool:
+        """On a busy host, an attempt can time out while it connects, which is another case."""
+        short_attempts = site.in_order(library, retry=RetryPolicy(first_s=0.001, attempt_s=0.1))
+        until(lambda: succeeds(short_attempts, library))
+        return bool(slow.received)
+
+    until(fails_over_after_sending)
     caller, slow.behavior = site.in_order(library), 200
     caller.send("GET", URL)  # the timeout below is too short to also wait for the registry
     slow.behavior = "hang"
