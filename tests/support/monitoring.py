@@ -102,6 +102,8 @@ def prometheus(directory: Path, cluster: Cluster) -> Iterator[Prometheus]:
     (directory / "alerts.yml").write_text(yaml.safe_dump(rules))
     address = f"127.0.0.1:{free_ports(1)[0]}"
     command = [require("prometheus"), f"--web.listen-address={address}", "--log.level=warn"]
+    # Debian's build defaults to the system's configuration and data.
+    command += ["--config.file=prometheus.yml", "--storage.tsdb.path=prometheus-data"]
     with subprocess.Popen(command, cwd=directory) as process:
         try:
             client = Prometheus(address)
