@@ -40,14 +40,14 @@ COMPILED = {
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
-    "callbacks pending_renewals read_queue stages threads deferred_replication",
+    "callbacks pending_renewals read_queue stages threads deferred_replication users",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder udp wire",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "agent app body_fields change_index check_definitions "
+    "kvstore/extensions/consul": "agent app body_fields catalog change_index check_definitions "
     "check_states filtering health key_index key_watches kv kv_operations kv_store lookups nodes "
     "request response rows service_rows sessions txn view",
     "kvstore/extensions/consul/acl": "__init__",

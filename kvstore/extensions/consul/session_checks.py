@@ -64,12 +64,11 @@ class SessionChecks:
         """A task for each session that depends on the catalog, by the session's key."""
 
     async def admit(self, session: Session) -> Session:
-        """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass.
-
-        This member must have just applied the grant of its lease, and thus every earlier change.
-        """
+        """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass
+        in this member's applied state."""
         await self._refresh()
-        session = session._replace(node_created=self._node_created(session.node))
+        if (created := self._node_created(session.node)) != session.node_created:
+            session = session._replace(node_created=created)
         if failure := self._failure(session):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, failure)
         return session

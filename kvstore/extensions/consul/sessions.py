@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -31,17 +32,19 @@ from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
-from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values, write
+from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
+from kvstore.registry.errors import CONTENDED
 from kvstore.store.node.users import Principal
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NODES_BYTES_MAX: Final = 4 * 1024 * 1024
+_CREATE_ATTEMPTS: Final = 4
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000
 """A lock delay below this value is in seconds; any other is in nanoseconds."""
@@ -104,21 +107,36 @@ class SessionEndpoints:
         session = read_session(fields, agent_of(req, self._context))
         self._authorizer.require("session", session.node)
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
+        # The checks are evaluated on the local state, and again after the write has updated it.
+        for attempt in range(_CREATE_ATTEMPTS):
+            lease = self._node.new_lease_id()
+            # Sessions with consecutive prefixes share pages in the store.
+            id_ = new_id(lease, (lease & 0xFFFF) << 48 | secrets.randbits(48))
+            permit_key(self._node, _key(id_))  # before revealing the status of any check
+            if attempt:
+                await self._context.registry.catch_up()
+            try:
+                session = await self._admit(session._replace(id=id_))
+            except ApiError:
+                if attempt:
+                    raise
+                continue
+            request = TxnRequest(success=[put_op(_key(id_), session.stored(), lease)])
+            confirm = partial(self._is_admitted, session)
+            if await self._leases.grant_and_write(lease, lease_ttl_s, request, confirm):
+                self._nodes.put(id_, session.node)
+                return ConsulResult({"ID": id_})
+        raise CONTENDED
 
-        async def store(lease: int) -> None:
-            nonlocal session
-            session = session._replace(id=new_id(lease, secrets.randbits(64)))
-            permit_key(self._node, _key(session.id))  # before revealing the status of any check
-            if self._checks is not None:
-                session = await self._checks.admit(session)
-            elif failure := failed_check(session, {}):
-                raise _server_error(failure)
-            put = put_op(_key(session.id), session.stored(), lease)
-            await write(self._node, TxnRequest(success=[put]))
+    async def _is_admitted(self, session: Session) -> bool:
+        return await self._admit(session) == session
 
-        await self._leases.grant_for(lease_ttl_s, store)
-        self._nodes.put(session.id, session.node)
-        return ConsulResult({"ID": session.id})
+    async def _admit(self, session: Session) -> Session:
+        if self._checks is not None:
+            return await self._checks.admit(session)
+        if failure := failed_check(session, {}):
+            raise _server_error(failure)
+        return session
 
     async def destroy(self, req: ConsulRequest) -> ConsulResult:
         """Destroys a session and releases its locks. Idempotent."""
@@ -143,7 +161,7 @@ class SessionEndpoints:
             PRINCIPAL.set(known.authorized)
         elif self._is_hidden(id_) or self._authorizer.rules is not None:
             return await self._find_and_renew(id_, pair)
-        if not await self._leases.renew(known.lease):
+        if not await self._node.renewals.renew(known.lease, PRINCIPAL.get()):
             raise _not_found(id_)
         return ConsulResult(body=known.body, index=self._node.revision)
 

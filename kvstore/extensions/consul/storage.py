@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import Any, Final
 
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
@@ -31,7 +31,7 @@ from kvstore.registry.errors import not_written
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import ReadResult
-from kvstore.store.node.users import Principal, UserPermissions
+from kvstore.store.node.users import UserPermissions
 from kvstore.store.statemachine import ApplyResult
 
 # ---- keys ----------------------------------------------------------------------------------------
@@ -186,10 +186,37 @@ class Leases:
                 await self.revoke(lease)
             raise
 
-    async def grant_for(self, ttl_s: int, store: Callable[[int], Awaitable[None]]) -> None:
-        """Calls `store` within `granted`, which compiled code cannot use."""
-        async with self.granted(ttl_s) as lease:
-            await store(lease)
+    async def grant_and_write(
+        self, lease: int, ttl_s: int, request: TxnRequest, confirm: Callable[[], Awaitable[bool]]
+    ) -> bool:
+        """Like `write` within `granted`, but replicates both entries together.
+
+        Revokes the lease and returns False if a leader change has reordered the entries, or if
+        `confirm`, which runs once they are applied, returns False.
+        """
+        node, principal = self._node, PRINCIPAL.get()
+        grant = LeaseGrantRequest(ID=lease, TTL=ttl_s).SerializeToString()
+        outcome: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
+
+        def done(_result: object, error: EtcdError | None) -> None:
+            if not outcome.done():
+                outcome.set_result(error)
+
+        is_written = False
+        try:
+            with node.renewals.keeping_alive((lease,), principal):
+                node.write(CommandKind.LEASE_GRANT, grant, done, principal)
+                revision = await write(node, request)
+                if (error := await outcome) is not None:
+                    raise error
+                is_written = revision != 0 and await confirm()
+        except EtcdError as failure:
+            raise not_written(failure) from None
+        finally:
+            if not is_written:
+                with suppress(EtcdError):
+                    await self.revoke(lease)
+        return is_written
 
     async def revoke(self, lease: int) -> None:
         """Revokes a lease and deletes its keys. Idempotent."""
@@ -206,23 +233,10 @@ class Leases:
         one, the check needs no round trip to other members.
         """
         node = self._node
+        if not key:
+            return await node.renewals.renew(lease, PRINCIPAL.get())
         if node.try_renew(lease):
             return True
         permitted = node.users.state.enabled
-        if key:
-            permit_key(node, key)
-        elif permitted:
-            caller = _Caller(PRINCIPAL.get())
-            try:
-                return bool(await awaited(partial(node.renewals.renew_if_permitted, lease, caller)))
-            finally:
-                caller.deliverable = False  # a client that has disconnected keeps nothing alive
+        permit_key(node, key)
         return bool(await awaited(lambda done: node.lease_keep_alive(lease, done, permitted)))
-
-
-class _Caller:
-    peer = ""
-    deliverable = True
-
-    def __init__(self, principal: Principal | None) -> None:
-        self.principal = principal

@@ -88,7 +88,9 @@ class LeaseCalls:
     @property
     def _rejection(self) -> EtcdError | None:
         """The error with which this member rejects all renewals, or None."""
-        return errors.STOPPED if self._node.stopped else self._node.fenced_error
+        if self._node.stopped:
+            return errors.STOPPED
+        return self._node.fenced_error if self._disk_monitor.fenced else None
 
     def keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
         """Renews a lease locally or on the leader. `done` receives the TTL, or 0 if it is gone."""

@@ -49,6 +49,24 @@ class _Renewal:
         self.due = due
 
 
+class _WaitingTask:
+    """A `Caller` that awaits `outcome`. Once it is canceled, it keeps nothing alive."""
+
+    def __init__(
+        self, principal: Principal | None, outcome: asyncio.Future[int | EtcdError]
+    ) -> None:
+        self.peer, self.principal = "", principal
+        self.outcome = outcome
+
+    @property
+    def deliverable(self) -> bool:
+        return not self.outcome.done()
+
+    def done(self, ttl_s: int | None, error: EtcdError | None) -> None:
+        if self.deliverable:
+            self.outcome.set_result(error or ttl_s or 0)
+
+
 class PendingRenewals:
     """The renewals pending on this member, and the leader's handler for them."""
 
@@ -56,6 +74,7 @@ class PendingRenewals:
         self._peer_rpc = peer_rpc
         self._leases = leases
         self._users = users
+        self._loop = asyncio.get_running_loop()
         self._batcher = RenewalBatcher(leases, users)
         self._pending: dict[_Renewal, None] = {}
         self._task: asyncio.Task[None] | None = None
@@ -72,6 +91,19 @@ class PendingRenewals:
         finally:
             del self._pending[renewal]
 
+    async def renew(self, lease_id: int, principal: Principal | None) -> bool:
+        """Renews a lease if `principal` may. Returns False if it is gone. Raises EtcdError."""
+        if self._leases.try_renew(lease_id):
+            return True
+        caller = _WaitingTask(principal, self._loop.create_future())
+        if self._users.state.enabled:
+            self.renew_if_permitted(lease_id, caller, caller.done)
+        else:
+            self._leases.keep_alive(lease_id, caller.done)
+        if isinstance(result := await caller.outcome, EtcdError):
+            raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
+        return result != 0
+
     def renew_if_permitted(self, lease_id: int, caller: Caller, done: Done[int]) -> None:
         """Authorizes a renewal with a linearizable read, and then renews the lease.
 
@@ -86,12 +118,11 @@ class PendingRenewals:
     def _add(
         self, lease_ids: Sequence[int], principal: Principal | None, caller: Caller | None
     ) -> _Renewal:
-        loop = asyncio.get_running_loop()
         identity = None if principal is None else principal.packed
-        renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S, caller)
+        renewal = _Renewal(lease_ids, identity, self._loop.time() + _CHECK_S, caller)
         self._pending[renewal] = None
         if self._task is None:
-            self._task = loop.create_task(self._forward_while_pending())
+            self._task = self._loop.create_task(self._forward_while_pending())
         return renewal
 
     def close(self) -> None:
@@ -100,10 +131,9 @@ class PendingRenewals:
             self._task.cancel()
 
     async def _forward_while_pending(self) -> None:
-        loop = asyncio.get_running_loop()
         while self._pending:
             await asyncio.sleep(_CHECK_S)
-            now = loop.time()
+            now = self._loop.time()
             by_identity: dict[bytes | None, dict[int, None]] = {}
             for renewal in self._pending:
                 if renewal.due <= now and (renewal.caller is None or renewal.caller.deliverable):

@@ -269,7 +269,8 @@ def _of(kind: type, fields: Mapping[str, Any], name: str) -> Any:
 
 def new_id(lease: int, random: int) -> str:
     """Returns a session ID for a lease. `random` is a 64-bit number."""
-    return str(UUID(int=random << _LEASE_BITS | lease))
+    digits = f"{random << _LEASE_BITS | lease:032x}"
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def lease_of(session_id: str) -> int:

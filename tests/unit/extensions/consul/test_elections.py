@@ -23,6 +23,7 @@ async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
             lambda: api.register("db", Port=next(numbers)),
             lambda: api.put(f"session/renew/{session}"),
             lambda: api.put(f"kv/lock?acquire={session}"),
+            lambda: api.put("session/create"),
             lambda: api.get("kv/key"),
             lambda: api.get("kv/?recurse"),
         ]

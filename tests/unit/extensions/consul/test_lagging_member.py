@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -166,3 +167,26 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
         await deposed.catalog.catch_up()
         (db,) = deposed.catalog.entries(ServiceName("default", "db"))
         assert db.valid_instance.address == "10.0.0.2"
+
+
+@on_leaping_loop
+async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as api:
+        leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
+        ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
+
+        async def create_after(status: str, node: str, checks: list[str]) -> int:
+            check = {"Name": "disk", "Status": status}
+            async with lagging(follower):
+                await ahead.put("catalog/register", {"Node": node, "Address": "n", "Check": check})
+            body = {"Node": node, "NodeChecks": checks}
+            return (await behind.request("PUT", "session/create", body)).status
+
+        assert await create_after("passing", "one", ["disk"]) == 200
+        assert await create_after("critical", "one", ["disk"]) == 500
+        assert await create_after("passing", "two", []) == 200
+        assert [each["Node"] for each in await ahead.get("session/list")] == ["two"]
+        assert len(leader.node.machine.leases) == 1
+        await ahead.put("catalog/deregister", {"Node": "two"})
+        await asyncio.sleep(1)
+        assert await ahead.get("session/list") == []
