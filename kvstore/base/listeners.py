@@ -22,6 +22,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
@@ -65,6 +66,7 @@ class ReservedFiles(NamedTuple):
     """`for_files` plus peer connections and the guaranteed connections of each port."""
 
 
+@lru_cache(maxsize=1)
 def reserved_files(limit: int) -> ReservedFiles:
     """Returns the reserved descriptors for an open file limit of `limit`."""
     reserved = min(_RESERVED_MAX, limit // 3)

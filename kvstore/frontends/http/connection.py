@@ -29,6 +29,7 @@ from kvstore.frontends.http.messages import (
     Channel,
     Request,
     RequestHead,
+    parse_head,
     send,
     validate,
 )
@@ -202,7 +203,7 @@ class HttpConnection(asyncio.Protocol):
         line_end = head.find(b"\r\n")
         self._line, raw = head[:line_end], head[line_end:end]
         if raw != self._head.raw:
-            self._head = RequestHead(raw)
+            self._head = parse_head(raw)
         return True
 
     def _serve(self) -> None:

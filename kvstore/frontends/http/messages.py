@@ -24,6 +24,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 from multidict import CIMultiDict, MultiDict
 from yarl import URL
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http.fast_path import Exchange
 from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
 from kvstore.security.settings import certificate_user
@@ -44,6 +45,7 @@ _PER_REQUEST: Final = re.compile(
     re.IGNORECASE,
 )
 """Headers that differ in every request of a client or proxy, and that no handler reads."""
+_CACHED_HEAD_BYTES_MAX: Final = 512
 _SALT: Final = secrets.token_bytes(16)
 
 
@@ -75,7 +77,7 @@ def parse_line(line: bytes) -> tuple[str, str, bool]:
 
 
 class RequestHead:
-    """A request's headers. A connection reuses them while its client sends the same bytes."""
+    """A request's headers. Requests with the same bytes share them, so do not modify them."""
 
     __slots__ = ("body_bytes", "connection", "expects", "headers", "is_websocket", "key", "raw")
 
@@ -112,6 +114,18 @@ class RequestHead:
         hash, because a header can contain a password."""
         if not (self.body_bytes or "close" in self.connection or "Expect" in headers):
             self.key = blake2b(_PER_REQUEST.sub(b"", raw), digest_size=20, salt=_SALT).digest()
+
+
+_HEADS: Final[BoundedCache[bytes, RequestHead]] = BoundedCache(256)
+
+
+def parse_head(raw: bytes) -> RequestHead:
+    """Parses headers. Caches short ones, unless they can contain a password."""
+    if (head := _HEADS.get(raw)) is None:
+        head = RequestHead(raw)
+        if len(raw) <= _CACHED_HEAD_BYTES_MAX and b"authorization:" not in raw.lower():
+            _HEADS.put(raw, head)
+    return head
 
 
 WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
