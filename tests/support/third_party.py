@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -64,10 +65,13 @@ def cached_build(name: str, make: Callable[[Path], None]) -> Path:
         if path.is_file():
             digest.update(f"{path.relative_to(SOURCES)}\n".encode() + path.read_bytes())
     mark = build_dir / ".made"
-    if not mark.exists() or mark.read_text() != digest.hexdigest():
-        shutil.rmtree(build_dir, ignore_errors=True)
-        make(sources(name, BUILD_CACHE))
-        mark.write_text(digest.hexdigest())
+    BUILD_CACHE.mkdir(parents=True, exist_ok=True)
+    with (BUILD_CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel test processes share the cache
+        if not mark.exists() or mark.read_text() != digest.hexdigest():
+            shutil.rmtree(build_dir, ignore_errors=True)
+            make(sources(name, BUILD_CACHE))
+            mark.write_text(digest.hexdigest())
     return build_dir
 
 
