@@ -219,12 +219,13 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
     archive = subprocess.check_output([require("git"), "archive", "a012ac6f", "deploy"], cwd=ROOT)
     subprocess.run([require("tar"), "x"], input=archive, cwd=tmp_path, check=True)
     release = Release(port, "earlier", tmp_path)
-    values = {"backup": {"existingClaim": "b", "encryptionSecret": "k"}}
+    image = {"repository": "kvstore", "tag": "same"}  # the default is each chart's own version
+    values = {"image": image, "backup": {"existingClaim": "b", "encryptionSecret": "k"}}
     release.apply(values, chart=tmp_path / "deploy/helm/kvstore")
     members = release.get("statefulsets", "kvstore", "apps")["spec"]
     certificate = release.secret("kvstore-client-tls")
 
-    aliased = {"db": {"image": {"repository": "kvstore"}, **values}}
+    aliased = {"db": values}
     parent = parent_chart(tmp_path, "db")
     release.apply(aliased, chart=parent)
     assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
