@@ -30,6 +30,7 @@ from envoy.service.discovery.v3.discovery_pb2 import (
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.messages import Messages
 from benchmarks.generator.requests import framed, request
+from benchmarks.generator.transport import PLAINTEXT, ConnectionSettings
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.frontends.grpc.http2 import frames
 
@@ -75,13 +76,13 @@ class SimulatedClient(ABC):
         self._old: set[str] = set()
         self._stream = 0
 
-    def connect(self, port: int) -> Connection:
+    def connect(self, port: int, settings: ConnectionSettings = PLAINTEXT) -> Connection:
         """Opens a new stream to a member. Raises OSError if it is unreachable."""
         self._messages, self._bodies = Messages(), []
         self.port, self.complete_at, self.current_at = port, 0.0, 0.0
         self.connected_at = perf_counter()
         self._old = set(self.versions[ResourceType.ENDPOINTS])
-        connection = self.connection = Connection(port, self._on_data)
+        connection = self.connection = Connection(port, self._on_data, settings)
         first, *others = self._initial_requests()
         self._stream = connection.open_stream(request(self.path, first, last=False))
         for each in others:

@@ -6,28 +6,28 @@ import itertools
 import json
 import random
 import select
+import ssl
 import threading
 import time
 import urllib.request
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from typing import NamedTuple
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import dns.exception
 import dns.message
 import dns.query
-import grpc
-from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
 from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from benchmarks.generator.connection import ConnectionLostError
+from benchmarks.generator.transport import ConnectionSettings
 from kvstore.client import Client, KvError
 from kvstore.client.registry import Instance
-from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.xds.messages import REQUEST_CACHE_SIZE
-from kvstore.frontends.dns.limits import CACHE_NAMES_MAX
-from kvstore.registry.limits import RECENT_DELTAS
+from tests.support import zookeeper_frames as frames
+from tests.support.certificates import IssuedCertificate
+from tests.support.raw_zookeeper import RawZooKeeper
 
 SERVICES = [f"app-{number}" for number in range(20)]
 _TIMEOUT_S = 10
@@ -41,30 +41,25 @@ class Ports(NamedTuple):
     grpc: int
     dns: int
     consul: int
+    zookeeper: int
 
 
-def fill_xds_request_cache(port: int) -> None:
-    """Sends distinct ACKs with stale nonces. They name fewer resources than those of `Load.xds`, so
-    that their eviction cannot offset a leak."""
-    names = [f"outbound|{PORT}|{service}.default.svc.cluster.local" for service in SERVICES[:2]]
-    acks = [
-        DiscoveryRequest(
-            type_url=ResourceType.ENDPOINTS, resource_names=names, response_nonce=f"0{n}"
-        )
-        for n in range(REQUEST_CACHE_SIZE)
-    ]
-    first = DiscoveryRequest(
-        type_url=ResourceType.ENDPOINTS, node=ProxylessClient(0, "fill", ()).node
-    )
-    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-        call = channel.stream_stream(ProxylessClient.path, DiscoveryRequest.SerializeToString)
-        list(call(iter([first, *acks]), timeout=60))
+class Credentials(NamedTuple):
+    """The CA's certificate, and the certificate and the password of the user `root`."""
+
+    ca: Path
+    certificate: IssuedCertificate
+    password: str
+
+    def client(self, endpoints: str, **login: str) -> Client:
+        cert, key = self.certificate.cert, self.certificate.key
+        return Client(endpoints, ca=self.ca, cert=cert, key=key, **login)
 
 
 class Load:
     """Runs each kind of request at a fixed rate, on a thread of its own."""
 
-    def __init__(self, client: Client, members: Sequence[Ports]) -> None:
+    def __init__(self, client: Client, members: Sequence[Ports], credentials: Credentials) -> None:
         self.completed: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         """Requests that failed as they may while a member restarts."""
@@ -74,6 +69,11 @@ class Load:
         self.acknowledged: dict[str, int] = {}
         """The revision of each key's last acknowledged put."""
         self._client, self._members = client, members
+        self._credentials, self._acl_token = credentials, ""
+        identity = str(credentials.certificate.cert), str(credentials.certificate.key)
+        self._xds_settings = ConnectionSettings(str(credentials.ca), identity=identity)
+        self._tls = ssl.create_default_context(cafile=credentials.ca)
+        self._tls.load_cert_chain(*identity)
         self._stop = threading.Event()
         rates = {
             self.put: 50,
@@ -83,14 +83,17 @@ class Load:
             self.register: 2,
             self.dns: 30,
             self.consul: 4,
+            self.consul_lock: 1,
+            self.zookeeper: 2,
             self.xds: 0.5,
         }
         self._threads = [threading.Thread(target=self._repeat, args=each) for each in rates.items()]
-        self._threads.append(threading.Thread(target=self._fill_caches))
 
     def __enter__(self) -> Load:
         for service, number in itertools.product(SERVICES, range(5)):
             self._client.registry.register(service, address=f"10.0.0.{number + 1}", port=PORT)
+        token = {"Policies": [{"Name": "global-management"}]}
+        self._acl_token = self._call_consul("PUT", "acl/token", token)["SecretID"]
         for thread in self._threads:
             thread.start()
         return self
@@ -118,22 +121,6 @@ class Load:
             if self._stop.wait(1 / per_second - elapsed_s):
                 return
 
-    def _fill_caches(self) -> None:
-        """Fills the first member's largest caches within six minutes. At the steady rates, that
-        would take most of the run and look like a leak."""
-        fill_xds_request_cache(self._members[0].grpc)
-        for number in range(RECENT_DELTAS // 2):
-            with suppress(*_OUTAGE_ERRORS):
-                address, ports = f"10.2.{number >> 8}.{number & 255}", {"main": PORT}
-                instance = Instance(service=f"fill-{number}", id="i", address=address, ports=ports)
-                self._client.registry.register_instance(instance)
-                self._client.registry.deregister(instance.service, instance.id)
-                for each in range(2 * CACHE_NAMES_MAX // RECENT_DELTAS):
-                    query = dns.message.make_query(f"fill-{number}-{each}.{_DOMAIN}", "A")
-                    dns.query.udp(query, "127.0.0.1", timeout=1, port=self._members[0].dns)
-            if self._stop.wait(0.03):
-                return
-
     def put(self, number: int) -> None:
         key = f"data/{number % 1000}"
         self.acknowledged[key] = self._client.put(key, random.randbytes(4096)).header.revision
@@ -152,10 +139,12 @@ class Load:
             self._client.lease_revoke(lease)
 
     def watch(self, number: int) -> None:
-        """Watches a new key on a new connection."""
+        """Watches a new key on a new connection, with a new login."""
         key = f"watched/{number}"
+        endpoint = f"127.0.0.1:{random.choice(self._members).grpc}"
+        login = {"user": "root", "password": self._credentials.password}
         with (
-            Client(f"127.0.0.1:{random.choice(self._members).grpc}") as client,
+            self._credentials.client(endpoint, **login) as client,
             client.watch(key) as watch,
         ):
             revision = self._client.put(key, "").header.revision
@@ -190,15 +179,41 @@ class Load:
     def consul(self, number: int) -> None:
         """Reads a service, or lets a blocking query for a new name time out."""
         path = f"missing-{number}?index={2**40}&wait=50ms" if number % 2 else SERVICES[number % 20]
-        url = f"http://127.0.0.1:{random.choice(self._members).consul}/v1/health/service/{path}"
-        with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
-            assert bool(json.load(response)) == (path in SERVICES), path
+        found = self._call_consul("GET", f"health/service/{path}")
+        assert bool(found) == (path in SERVICES), path
+
+    def consul_lock(self, number: int) -> None:
+        """Locks a new key with a new session. Half of the sessions expire."""
+        session = {"TTL": "10s", "Behavior": "delete"}
+        id_ = self._call_consul("PUT", "session/create", session)["ID"]
+        assert self._call_consul("PUT", f"kv/lock/{number}?acquire={id_}")
+        assert self._call_consul("GET", f"kv/lock/{number}")[0]["Session"] == id_
+        self._call_consul("PUT", f"session/{'renew' if number % 2 else 'destroy'}/{id_}")
+
+    def _call_consul(self, method: str, path: str, body: object = None) -> Any:
+        url = f"https://127.0.0.1:{random.choice(self._members).consul}/v1/{path}"
+        data, headers = body and json.dumps(body).encode(), {"X-Consul-Token": self._acl_token}
+        request = urllib.request.Request(url, data, headers, method=method)
+        with urllib.request.urlopen(request, timeout=_TIMEOUT_S, context=self._tls) as response:
+            return json.load(response)
+
+    def zookeeper(self, number: int) -> None:
+        """Creates and watches an ephemeral node in a new session. Half of the sessions expire."""
+        with RawZooKeeper(random.choice(self._members).zookeeper, self._tls) as session:
+            assert not session.log_in(f"root:{self._credentials.password}")
+            assert not session.call(frames.create(f"/{number}", flags=frames.EPHEMERAL)).error
+            missing = session.call(frames.exists(f"/missing-{number}", watch=True))
+            assert missing.error == frames.NO_NODE
+            assert not session.call(frames.get_data(f"/{number}", watch=True)).error
+            if number % 2:
+                session.call(frames.CLOSE)
 
     def xds(self, number: int) -> None:
         """Connects as a new proxy, follows the updates for two seconds, and disconnects."""
         kind = Proxy if number % 2 else ProxylessClient
         proxy = kind(number, random.choice(SERVICES), random.sample(SERVICES, 3))
-        with closing(proxy.connect(random.choice(self._members).grpc)) as connection:
+        port = random.choice(self._members).grpc
+        with closing(proxy.connect(port, self._xds_settings)) as connection:
             while (elapsed_s := time.perf_counter() - proxy.connected_at) < 2 or proxy.missing:
                 if elapsed_s > _TIMEOUT_S:
                     raise TimeoutError(proxy.missing)

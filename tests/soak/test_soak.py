@@ -1,14 +1,15 @@
 """Three members under a mixed load, with compaction, backups and restarts, for 90 minutes.
 
 KVSTORE_SOAK_MINUTES overrides the duration. `soak.svg` and `samples.txt` are written to the nightly
-run's directory, or to build/soak. A restart would hide a leak, so the first member never restarts,
-and it leads except while another member is being restarted.
+run's directory, or to build/soak. A restart would hide a leak, so only the third member restarts.
+The first is the leader, except during some of those restarts, and the second is a follower.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 import time
 from collections import defaultdict
 from contextlib import suppress
@@ -18,9 +19,11 @@ import pytest
 
 from kvstore.client import Client, KvError
 from tests.sim import counts
-from tests.soak.load import Load, Ports
+from tests.soak.load import Credentials, Load, Ports
 from tests.soak.trends import Tolerance, grows, levels, plot
 from tests.support.builds import ROOT
+from tests.support.certificates import CertificateAuthority
+from tests.support.command import kvstore
 from tests.support.servers import Cluster, Server, free_ports, make_cluster
 from tests.support.third_party import leads
 from tests.support.time_limits import until
@@ -28,17 +31,17 @@ from tests.support.time_limits import until
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(0)]
 
 MINUTES = float(os.environ.get("KVSTORE_SOAK_MINUTES", "90"))
-"""Long enough that bounded caches and tables fill mostly in the first quarter, which is ignored."""
+LEAK_MINUTES = 20
 SAMPLES = 240
 RESTARTS = 8
 FAILED_SHARE_MAX = 0.02
 """Requests that are sent to one member fail while it restarts."""
 MEMORY, DESCRIPTORS, LATENCY = "heap, MiB", "descriptors", "p99 latency, ms"
-DISK, WAL = "disk without the WAL, MiB", "WAL, segments"
+DISK, WAL, OBJECTS = "disk without the WAL, MiB", "WAL, segments", "allocated objects"
 TOLERANCES = {
     MEMORY: Tolerance(3, 0.03),
+    OBJECTS: Tolerance(3000, 0),
     DESCRIPTORS: Tolerance(5, 0.1),
-    # The registry's seven-day history adds about 15 MiB in half an hour.
     DISK: Tolerance(32, 0.1),
     # The WAL gains and loses whole segments. If it were never trimmed, it would gain several.
     WAL: Tolerance(1, 0),
@@ -63,6 +66,7 @@ def usage(server: Server) -> dict[str, float]:
     heap_kib = re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())
     return {
         MEMORY: int(heap_kib[1]) / 1024,
+        OBJECTS: int((server.directory / f"{server.name}.objects").read_text()),
         DESCRIPTORS: len(os.listdir(process / "fd")),
         DISK: disk_mib(server.data_dir),
         WAL: len(list(server.data_dir.glob("member/wal/*.wal"))),
@@ -81,7 +85,7 @@ def make_leader(server: Server, client: Client) -> None:
 
 def restart(cluster: Cluster, client: Client, number: int) -> str:
     """Restarts a follower or a leader, gracefully or with SIGKILL. Returns its name."""
-    server = cluster.servers[1 + number % 2]
+    server = cluster.servers[2]
     if number % 2:
         make_leader(server, client)
     if number % 4 < 2:
@@ -93,12 +97,14 @@ def restart(cluster: Cluster, client: Client, number: int) -> str:
     return server.name
 
 
-def run(cluster: Cluster, client: Client, load: Load, panels: dict) -> dict[str, list[float]]:
+def run(
+    cluster: Cluster, client: Client, load: Load, panels: dict, minutes: float
+) -> dict[str, list[float]]:
     """Adds samples to `panels`. Returns the minutes at which each member restarted."""
     restarts = defaultdict(list)
     started = time.monotonic()
     for sample in range(1, SAMPLES + 1):
-        time.sleep(max(0, started + 60 * MINUTES * sample / SAMPLES - time.monotonic()))
+        time.sleep(max(0, started + 60 * minutes * sample / SAMPLES - time.monotonic()))
         minute = (time.monotonic() - started) / 60
         for server in cluster.servers:
             assert server.running, server.log()[-4000:]
@@ -114,26 +120,55 @@ def run(cluster: Cluster, client: Client, load: Load, panels: dict) -> dict[str,
     return restarts
 
 
-def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
+def secured_cluster(directory: Path, leak: str) -> tuple[Cluster, list[Ports], Credentials]:
+    """Returns a cluster that requires client certificates on every port but DNS and metrics."""
+    ca = CertificateAuthority(directory / "ca")
+    own = ca.issue()
+    tls = f"cert-file={own.cert}", f"key-file={own.key}", f"trusted-ca-file={ca.file}"
     flags = (
+        *(f"--{side}{flag}" for side in ("", "peer-") for flag in (*tls, "client-cert-auth")),
+        "--auth-token-ttl=30",
+        "--bcrypt-cost=4",
+        "--dns-user=root",
         "--auto-compaction-retention=1m",
-        f"--backup-destination={tmp_path / 'backups'}",
+        f"--backup-destination={directory / 'backups'}",
         "--backup-interval=2m",
         "--backup-retain-count=3",
     )
-    cluster = make_cluster(tmp_path, size=3, extra=flags)
-    members = [Ports(each.client_port, *free_ports(2)) for each in cluster.servers]
+    argv = sys.executable, str(Path(__file__).with_name("member.py")), "serve"
+    cluster = make_cluster(directory, size=3, argv=argv, extra=flags)
+    members = [Ports(each.client_port, *free_ports(3)) for each in cluster.servers]
     for server, ports in zip(cluster.servers, members, strict=True):
-        listeners = {"dns": ports.dns, "consul": ports.consul}
-        server.extra += tuple(f"--listen-{api}=127.0.0.1:{port}" for api, port in listeners.items())
+        urls = {
+            "listen-client-urls": ports.grpc,
+            "advertise-client-urls": ports.grpc,
+            "listen-peer-urls": server.peer_port,
+            "initial-advertise-peer-urls": server.peer_port,
+            "listen-consul": ports.consul,
+            "listen-zookeeper": ports.zookeeper,
+        }
+        server.cluster = server.cluster.replace("http:", "https:")
+        server.extra += tuple(f"--{flag}=https://127.0.0.1:{port}" for flag, port in urls.items())
+        server.extra += (f"--listen-dns=127.0.0.1:{ports.dns}",)
+        server.variables.update(SOAK_OBJECTS=f"{server.name}.objects", SOAK_LEAK=leak)
+    return cluster, members, Credentials(ca.file, ca.issue("root"), "secret")
+
+
+def soak(tmp_path: Path, minutes: float, leak: str = "") -> list[str]:
+    """Runs the load, checks its results, and returns the measurements that keep growing."""
+    cluster, members, credentials = secured_cluster(tmp_path, leak)
     panels = defaultdict(lambda: defaultdict(list))
-    output = Path(os.environ.get(counts.VARIABLE) or ROOT / "build" / "soak")
+    output = Path(os.environ.get(counts.VARIABLE) or ROOT / "build" / "soak", leak)
     output.mkdir(parents=True, exist_ok=True)
-    with cluster, Client(cluster.endpoints) as client:
+    with cluster, credentials.client(cluster.endpoints) as client:
+        own = credentials.certificate
+        tls = f"--cacert={credentials.ca}", f"--cert={own.cert}", f"--key={own.key}"
+        for command in (f"user add root:{credentials.password}", "auth enable"):
+            kvstore(f"--endpoints={cluster.endpoints}", *tls, *command.split())
         make_leader(cluster.servers[0], client)
         try:
-            with Load(client, members) as load:
-                restarts = run(cluster, client, load, panels)
+            with Load(client, members, credentials) as load:
+                restarts = run(cluster, client, load, panels, minutes)
         finally:
             (output / "soak.svg").write_text(plot(panels))
             (output / "samples.txt").write_text(repr({k: dict(v) for k, v in panels.items()}))
@@ -141,7 +176,7 @@ def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
     trends = []
     for title, lines in panels.items():
         for name, series in lines.items():
-            resets = restarts[name] if title == MEMORY else ()
+            resets = restarts[name] if title in (MEMORY, OBJECTS) else ()
             print(f"{title}, {name}:", *(f"{each:.1f}" for each in levels(series, resets)))
             if grows(series, TOLERANCES[title], resets):
                 trends.append(f"{title}, {name}")
@@ -151,6 +186,16 @@ def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
     assert all(stored[key] >= revision for key, revision in load.acknowledged.items())
     assert not [server.name for server in cluster.servers if "Traceback" in server.log()]
     assert 1 <= len(list((tmp_path / "backups").rglob("*.zst"))) <= 4
-    assert not trends
     for name, failed in load.failed.items():
         assert failed <= FAILED_SHARE_MAX * load.completed[name], name
+    return trends
+
+
+def test_nothing_grows_under_a_steady_load(tmp_path: Path) -> None:
+    assert not soak(tmp_path, MINUTES)
+
+
+@pytest.mark.parametrize(("role", "member"), [("leader", "n1"), ("follower", "n2")])
+def test_a_planted_leak_is_detected(tmp_path: Path, role: str, member: str) -> None:
+    trends = soak(tmp_path, LEAK_MINUTES, role)
+    assert [each for each in trends if each.startswith(OBJECTS)] == [f"{OBJECTS}, {member}"]

@@ -1,0 +1,102 @@
+"""Runs a member whose bounded tables are so small that they fill within minutes.
+
+After that, any growth is a leak. The member writes its number of allocated objects to the file that
+SOAK_OBJECTS names. With SOAK_LEAK=leader or follower, it leaks while in that role.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import sys
+import threading
+import time
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+CACHE_ENTRIES = 32
+"""The capacity of every `lru_cache` and `BoundedCache`."""
+LIMITS = {
+    "extensions.consul.limits": {"TOPICS_MAX": 200},
+    "extensions.zookeeper.access": {"_CACHE_SIZE": 32},
+    "frontends.dns.limits": {"CACHE_NAMES_MAX": 100},
+    "frontends.grpc.authentication": {"_CACHE_SIZE": 32},
+    "frontends.grpc.http2.limits": {"REQUEST_CACHE_ENTRIES": 32},
+    "frontends.http.replays": {"ADMITTED_UNSEEN": 16, "SEEN_MAX": 64},
+    "registry.limits": {
+        "CACHE_BYTES_MAX": 256 * 1024,
+        "LOST_SERVICES_MAX": 10,
+        "RECENT_DELTAS": 100,
+        "TEMPLATES_MAX": 32,
+    },
+    "store.node.limits": {"HISTORY_SPANS": 16},
+    "store.statemachine.auth.state": {"_CACHE_MAX": 32},
+    "store.statemachine.limits": {
+        "COUNT_CHANGES": 128,
+        "JOURNAL_MAX_RECORDS": 200,
+        "OVERWRITTEN_RANGES": 16,
+        "RANGE_CACHE_BLOCKS": 16,
+        "VERSION_CACHE_ENTRIES": 128,
+    },
+}
+
+
+def shrink_bounds() -> None:
+    """Sets each limit when its module is loaded, before another module can copy it."""
+    load, lru_cache = SourceFileLoader.exec_module, functools.lru_cache
+
+    def load_and_shrink(loader, module):
+        load(loader, module)
+        for name, value in LIMITS.get(module.__name__.removeprefix("kvstore."), {}).items():
+            assert getattr(module, name) > value, name
+            setattr(module, name, value)
+
+    def small_lru_cache(maxsize=128, typed=False):
+        if callable(maxsize):
+            return lru_cache(CACHE_ENTRIES)(maxsize)
+        return lru_cache(maxsize and min(maxsize, CACHE_ENTRIES), typed)  # None stays unbounded
+
+    SourceFileLoader.exec_module, functools.lru_cache = load_and_shrink, small_lru_cache
+    from kvstore.base.bounded_cache import BoundedCache
+
+    create = BoundedCache.__init__
+
+    def create_small(cache, *arguments, **options):
+        create(cache, *arguments, **options)
+        assert min(cache._entries_max, cache._size_max) < sys.maxsize, "the cache has no limit"
+        cache._entries_max = min(cache._entries_max, CACHE_ENTRIES)
+
+    BoundedCache.__init__ = create_small
+
+
+def plant_leak(role: str) -> None:
+    """Retains one small object per tick: about 0.3 MiB per quarter of an hour."""
+    from kvstore.store.node.member import MemberCore
+
+    tick, leaked, numbers = MemberCore.tick, [], itertools.count(1000)
+
+    def tick_and_leak(core):
+        if core.is_leader == (role == "leader"):
+            leaked.append(next(numbers))
+        return tick(core)
+
+    MemberCore.tick = tick_and_leak
+
+
+def report_objects(path: Path) -> None:
+    while True:
+        path.with_suffix(".new").write_text(str(sys.getallocatedblocks()))
+        path.with_suffix(".new").replace(path)
+        time.sleep(1)
+
+
+if __name__ == "__main__":
+    shrink_bounds()
+    if leaking_role := os.environ.get("SOAK_LEAK"):
+        plant_leak(leaking_role)
+    report = Path(os.environ["SOAK_OBJECTS"])
+    threading.Thread(target=report_objects, args=(report,), daemon=True).start()
+    from kvstore.cli.main import main
+
+    main()
