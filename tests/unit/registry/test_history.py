@@ -6,16 +6,17 @@ import asyncio
 import random
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import Status, encode
-from kvstore.model.names import InstanceName, ServiceName, instance_key
+from kvstore.model.names import InstanceName, ServiceName, instance_key, service_prefix
 from kvstore.pb import rpc_pb2
-from kvstore.registry.history import PastService
+from kvstore.registry.history import History, PastService, _bucket
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine import CommandKind
+from kvstore.store.statemachine import CommandKind, StateView
 from tests.unit.registry.cluster import (
     PAYMENT,
     Observer,
@@ -217,3 +218,68 @@ async def test_the_index_finds_what_a_scan_finds(tmp_path, monkeypatch, per_quer
                 compare(rng.choice(names), newest_first=True),
                 compare(rng.choice(names), revision=start, until=stop),
             )
+
+
+class CountingView:
+    """Wraps a view, and appends each journal record that is read to `visited`."""
+
+    def __init__(self, view: StateView, visited: list[object]) -> None:
+        self._view, self._visited = view, visited
+        self.revision, self.journal_oldest = view.revision, view.journal_oldest
+
+    def journal(self, *args, **kwargs):
+        return self._count(self._view.journal(*args, **kwargs))
+
+    def journal_of(self, *args, **kwargs):
+        return self._count(self._view.journal_of(*args, **kwargs))
+
+    def _count(self, records):
+        for record in records:
+            self._visited.append(record)
+            yield record
+
+
+async def put_instances(node: Node, service: ServiceName, count: int) -> None:
+    keys = [instance_key(InstanceName(*service, f"i{n}")) for n in range(count)]
+    await asyncio.gather(*(put(node, key, b"") for key in keys))
+
+
+@on_leaping_loop
+async def test_the_index_shrinks_with_a_pruned_journal(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.registry.history._INDEXED_PER_QUERY", 8)
+    monkeypatch.setattr("kvstore.registry.history._SPAN_REVISIONS", 4)
+    services = [ServiceName("default", name) for name in "abc"]
+    rng = random.Random(1)
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        node, history = registry.node, registry.history
+        node.machine.config = replace(node.machine.config, journal_max_records=10)
+        for step in range(60):
+            await put_instances(node, rng.choice(services), rng.choice((1, 3, 6, 15)))
+            scanned = await history.since(None, newest_first=step % 2 == 0)
+            for service in services:
+                found = await history.since(service, newest_first=step % 2 == 0)
+                assert found == [each for each in scanned if each.name.of == service]
+        assert len(scanned) == 10
+        assert sum(map(len, history._index._spans.values())) < 25
+
+
+@on_leaping_loop
+async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
+    # Hashes differ in every process, so choose a service in another bucket.
+    others = (ServiceName("default", f"s{n}") for n in range(9))
+    bucket = _bucket(service_prefix(PAYMENT))
+    busy = next(each for each in others if _bucket(service_prefix(each)) != bucket)
+    async with registry_cluster(tmp_path, "a") as cluster:
+        node, visited = (await cluster.leader()).node, []
+
+        def read_async(reading, **options):
+            return node.read_async(lambda view: reading(CountingView(view, visited)), **options)
+
+        history = History(SimpleNamespace(read_async=read_async))
+        await put_instances(node, PAYMENT, 1)
+        for added in (200, 0, 30):
+            await put_instances(node, busy, added)
+            visited.clear()
+            assert len(await history.since(PAYMENT)) == 1
+            assert added < len(visited) < added + 20

@@ -139,3 +139,18 @@ async def test_node_metadata_advances_only_the_lists_with_the_node(tmp_path, ser
         assert (
             (await api.index(path) > before) == bool(await api.get(path)) == (status != "passing")
         )
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_filtered_body_is_cached_only_once_it_is_repeated(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.frontends.http.replays.ADMITTED_UNSEEN", 0)
+    async with serving(tmp_path) as api:
+        await api.register("web", Port=80)
+        cache = (await api.opened.world.leader()).catalog.responses.section("consul")
+        for port in range(70, 90):
+            path = f"health/service/web?filter=Service.Port=={port}"
+            assert len(await api.get(path)) == (port == 80)
+        assert len(cache) == 0
+        assert await api.get(path) == []
+        assert len(cache) == 1
