@@ -40,7 +40,7 @@ COMPILED = {
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
     "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
-    "callbacks pending_renewals read_queue stages threads deferred_replication users",
+    "callbacks pending_renewals read_queue stages threads deferred_replication",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder udp wire",

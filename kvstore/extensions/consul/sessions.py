@@ -112,9 +112,9 @@ class SessionEndpoints:
             lease = self._node.new_lease_id()
             # Sessions with consecutive prefixes share pages in the store.
             id_ = new_id(lease, (lease & 0xFFFF) << 48 | secrets.randbits(48))
-            permit_key(self._node, _key(id_))  # before revealing the status of any check
             if attempt:
                 await self._context.registry.catch_up()
+            permit_key(self._node, _key(id_))  # before revealing the status of any check
             try:
                 session = await self._admit(session._replace(id=id_))
             except ApiError:

@@ -124,7 +124,7 @@ class Users:
     @property
     def state(self) -> AuthState:
         """The locally applied authentication state. Every change replaces this object."""
-        return self._node.runtime.core.applier.machine.auth
+        return self._node.machine.auth
 
     @property
     def applied_index(self) -> int:

@@ -34,6 +34,7 @@ from tests.unit.extensions.consul.test_acl import (
 )
 from tests.unit.extensions.consul.test_tokens import with_token
 from tests.unit.frontends.test_new_credentials import secured as secured_cluster
+from tests.unit.registry.cluster import lagging
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 READ_ALL = rules(*(f"{each}_prefix  read" for each in ("key", "node", "service", "session")))
@@ -206,3 +207,20 @@ async def test_permissions_can_be_removed_while_the_store_is_full(tmp_path):
         await saved(root, f"policy/{app.policy['ID']}", Name="app")
         assert await status(app, "PUT", "agent/check/fail/service:web") == 403
         assert await status(root, "DELETE", f"acl/token/{app.token['AccessorID']}") == 200
+
+
+@on_leaping_loop
+async def test_a_deleted_token_learns_no_check_status_from_a_lagging_member(tmp_path):
+    async with secured(tmp_path, "a", "b", "c") as root:
+        leader, follower = await root.opened.world.leader(), await root.opened.world.follower()
+        ahead = root(leader.node.config.name)
+        client = await client_with(ahead, "p", rules("session_prefix  write"))
+        behind = client(follower.node.config.name)
+        await behind.put("session/create")
+        async with lagging(follower):
+            await ahead.request("DELETE", f"acl/token/{client.token['AccessorID']}")
+            await ahead.put(
+                "catalog/register", {"Node": "n", "Address": "n", "Check": {"Name": "c"}}
+            )
+        response = await behind.request("PUT", "session/create", {"Node": "n", "NodeChecks": ["c"]})
+        assert response.status == 403
