@@ -377,7 +377,7 @@ class ServiceReader:
             matches = [each async for each in time_sliced(renderer.matches(query, predicate))]
             return _sized(SharedBody(renderer.body(query, matches)))
 
-        return await self._cache.load(query, depends_on, build)
+        return await self._cache.load(query, depends_on, build) if caches else (await build())[0]
 
 
 Selecting = ServiceReader

@@ -46,6 +46,7 @@ _PER_REQUEST: Final = re.compile(
 )
 """Headers that differ in every request of a client or proxy, and that no handler reads."""
 _CACHED_HEAD_BYTES_MAX: Final = 512
+_LOGIN: Final = re.compile(rb"authorization:|cookie:|sec-websocket-protocol:", re.IGNORECASE)
 _SALT: Final = secrets.token_bytes(16)
 
 
@@ -120,10 +121,10 @@ _HEADS: Final[BoundedCache[bytes, RequestHead]] = BoundedCache(256)
 
 
 def parse_head(raw: bytes) -> RequestHead:
-    """Parses headers. Caches short ones, unless they can contain a password."""
+    """Parses headers. Caches short ones, unless they can contain a password or a login."""
     if (head := _HEADS.get(raw)) is None:
         head = RequestHead(raw)
-        if len(raw) <= _CACHED_HEAD_BYTES_MAX and b"authorization:" not in raw.lower():
+        if len(raw) <= _CACHED_HEAD_BYTES_MAX and not _LOGIN.search(raw):
             _HEADS.put(raw, head)
     return head
 
