@@ -29,7 +29,7 @@ try:
     from urllib3.exceptions import HTTPError
 except ImportError:
     raise BackupError(
-        "cannot use an S3 destination: botocore is not installed; run: pip install 'kvstore[s3]'"
+        "cannot use an S3 destination: botocore is not installed; run: pip install botocore"
     ) from None
 
 

@@ -47,7 +47,7 @@ def configure_tracing(settings: Settings, notes: list[str]) -> Component | None:
     reject_if(
         find_spec("opentelemetry") is None or find_spec("opentelemetry.sdk") is None,
         f"{settings.origin(_ENABLE)} requires the OpenTelemetry SDK, which is not installed; "
-        "run: pip install 'kvstore[tracing]'",
+        "run: pip install opentelemetry-sdk",
     )
     notes += [
         f"{name} has no effect: the --{_PREFIX}* flags configure tracing"

@@ -176,7 +176,7 @@ async def zookeeper_client(
     except ImportError as error:
         raise CliError(
             f"cannot read from ZooKeeper: {error.name} is not installed; "
-            "run: pip install 'kvstore[zookeeper]'",
+            "run: pip install kazoo pure-sasl",
             BAD_FEATURE,
         ) from None
     try:
