@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import lzma
+import os
 import re
+import subprocess
+import sys
 import tarfile
+from functools import partial
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -14,8 +21,12 @@ from kvstore.client.registry import Status
 from kvstore.store.storage.check import check_data_dir
 from tests.stored import make
 from tests.stored.contents import read, start
+from tests.support import commits
+from tests.support import zookeeper_frames as frames
 from tests.support.command import kvstore
-from tests.support.servers import Cluster, make_cluster
+from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.servers import READY, Cluster, free_ports, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process
 
@@ -96,14 +107,136 @@ def test_data_and_backups_of_later_commits(commit, tmp_path, tmp_path_factory):
     )
 
 
-def restored(backup: Path, directory: Path) -> Cluster:
+def started_at(commit: str, directory: Path, *flags: str) -> Cluster:
+    """Returns a single-member cluster that runs the code of a commit."""
+    cluster = make_cluster(directory, extra=flags)
+    cluster.servers[0].variables = {"PYTHONPATH": str(commits.require(commit, directory / "tree"))}
+    return cluster
+
+
+def upgrade_after_a_crash(cluster: Cluster) -> None:
+    (server,) = cluster.servers
+    server.kill()
+    server.variables = {}
+    server.start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["5ce21e8d", "96ce8cac", "a012ac6f"])
+def test_users_of_earlier_commits(commit, tmp_path):
+    """5ce21e8d is the first commit whose API stores users, in the format of 036e17f."""
+    with started_at(commit, tmp_path) as cluster:
+        run = partial(kvstore, f"--endpoints={cluster.endpoints}")
+        for command in (
+            "user add root:one",
+            "user add app:two",
+            "role add app",
+            "role grant-permission app readwrite app/ --prefix",
+            "user grant-role app app",
+            "auth enable",
+            "--user=app:two put app/key value",
+        ):
+            run(*command.split())
+        upgrade_after_a_crash(cluster)
+        assert run("--user=app:two", "get", "app/key").split() == ["app/key", "value"]
+        assert "permission denied" in run("--user=app:two", "get", "other", code=1)
+        assert "user name is empty" in run("get", "app/key", code=1)
+        assert run("--user=root:one", "user", "list").split() == ["app", "root"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["f6c6a2be", "a012ac6f"])
+def test_encrypted_backups_of_earlier_commits(commit, tmp_path):
+    keys, backups = tmp_path / "keys", tmp_path / "backups"
+    keys.touch(0o600)
+    keys.write_bytes(base64.b64encode(os.urandom(32)))
+    backups.mkdir()
+    flag = f"--encryption-key-file={keys}"
+    with started_at(commit, tmp_path) as cluster:
+        (server,) = cluster.servers
+        make.fill(server.endpoint)
+        expected = without_members(read(server.endpoint))
+        old = sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"
+        subprocess.check_call(
+            [*old, "snapshot", "save", f"{backups}/", flag], cwd=tmp_path / "tree"
+        )
+    assert {each.suffix for each in backups.iterdir()} == {".enc", ".json"}
+    with restored(backups, tmp_path / "new", "--latest", flag) as new:
+        assert without_members(read(new.endpoints)) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["11453107", "a012ac6f"])
+def test_consul_records_and_snapshots_of_earlier_commits(commit, tmp_path):
+    (port,) = free_ports(1)
+
+    def call(method, path, body=None):
+        data = json.dumps(body).encode() if isinstance(body, dict) else body
+        with urlopen(
+            Request(f"http://127.0.0.1:{port}/v1/{path}", data, method=method)
+        ) as response:
+            return response.read()
+
+    def check(holder):
+        (key,) = json.loads(call("GET", "kv/lock"))
+        assert (key["Value"], key["Flags"], key.get("Session")) == ("dg==", 7, holder)
+        (row,) = json.loads(call("GET", "query/nearest/execute?consistent"))["Nodes"]
+        assert (row["Node"]["Address"], row["Service"]["Port"]) == ("10.0.0.1", 80)
+        assert [each["Status"] for each in row["Checks"]] == ["warning"]
+
+    flag = f"--listen-consul=127.0.0.1:{port}"
+    with started_at(commit, tmp_path, flag) as cluster:
+        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
+        node = {"Node": "n", "Address": "10.0.0.1", "Check": {"Name": "disk", "Status": "warning"}}
+        call("PUT", "catalog/register", {**node, "Service": {"Service": "web", "Port": 80}})
+        call("POST", "query", {"Name": "nearest", "Service": {"Service": "web"}})
+        session = json.loads(call("PUT", "session/create", {"TTL": "1h"}))["ID"]
+        call("PUT", f"kv/lock?acquire={session}&flags=7", b"v")
+        snapshot = call("GET", "snapshot")
+        upgrade_after_a_crash(cluster)
+        check(session)
+        assert json.loads(call("PUT", f"session/renew/{session}"))[0]["TTL"] == "1h"
+    with make_cluster(tmp_path / "new", extra=[flag]):
+        call("PUT", "snapshot", snapshot)
+        check(None)  # snapshots omit sessions
+
+
+@pytest.mark.slow
+def test_zookeeper_tree_of_an_earlier_commit(tmp_path):
+    (port,) = free_ports(1)
+
+    def tree(client):
+        names = client.call(frames.get_children("/app")).texts()
+        replies = {name: client.call(frames.get_data(f"/app/{name}")) for name in names}
+        return {name: it.error or (it.buffer(), it.stat()) for name, it in replies.items()}
+
+    with started_at("a012ac6f", tmp_path, f"--listen-zookeeper=127.0.0.1:{port}") as cluster:
+        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
+        with RawZooKeeper(port) as old:
+            for request in (
+                frames.create("/app"),
+                frames.create("/app/config", b"1"),
+                frames.set_data("/app/config", b"2"),
+                frames.create("/app/private", acl=[(31, "ip", "10.0.0.1")]),
+                frames.create("/app/lock-", flags=frames.EPHEMERAL | frames.SEQUENTIAL),
+            ):
+                assert not old.call(request).error
+            expected = tree(old)
+            upgrade_after_a_crash(cluster)
+        with RawZooKeeper(port, resume=old.session) as new:
+            assert tree(new) == expected and expected["private"] == frames.NO_AUTH
+            created = new.call(frames.create("/app/lock-", flags=frames.SEQUENTIAL))
+            assert created.text() == "/app/lock-0000000003"
+
+
+def restored(backup: Path, directory: Path, *flags: str) -> Cluster:
     """Returns a single-member cluster restored from the backup."""
     cluster = make_cluster(directory)
     (server,) = cluster.servers
     words = (f"--name={server.name}", f"--data-dir={server.data_dir}")
     words += (f"--initial-cluster={server.cluster}",)
     words += (f"--initial-advertise-peer-urls={server.peer_url}",)
-    kvstore("snapshot", "restore", str(backup), *words)
+    kvstore("snapshot", "restore", str(backup), *words, *flags)
     return cluster
 
 
