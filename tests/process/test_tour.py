@@ -72,6 +72,10 @@ def client(terminals: Terminals) -> Iterator[Client]:
 
 
 def test_getting_started(terminals: Terminals, client: Client) -> None:
+    follow_getting_started(terminals, client, sys.executable)
+
+
+def follow_getting_started(terminals: Terminals, client: Client, python: str) -> None:
     page = Page(GETTING_STARTED)
     for command in page.before("kvstore txn"):
         terminals.run(command)
@@ -102,7 +106,7 @@ def test_getting_started(terminals: Terminals, client: Client) -> None:
     (terminals.directory / "payment.py").write_text(terminals.map_ports(source))
     watch = terminals.begin(page.take("kvstore watch"))
     start = page.take("python")
-    service = terminals.begin(replace(start, text=start.text.replace("python", sys.executable)))
+    service = terminals.begin(replace(start, text=start.text.replace("python", python)))
     service.expect_output()
     watch.expect_output(3)
     service.kill()

@@ -1,7 +1,7 @@
 """Runs every check of a release, and records the results in docs/internals/releasing.md.
 
 Without arguments, runs the stages that have not passed on the current code. A stage that has failed
-runs again only on another commit, or if it is named.
+runs again only after a change to the code or the tests.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ PAGE = "docs/internals/releasing.md"
 HEAD = "| Stage | Result | Commit | Date |\n|---|---|---|---|\n"
 _NOT_DOCS = (".", ":!docs", ":!*.md")
 _CODE = (*_NOT_DOCS, ":!tests", ":!benchmarks", ":!.github")
+_SETTINGS = ("KVSTORE_", "PYTEST_", "PYTHONS", "RESOLUTION")
+"""Prefixes of the environment variables that could shorten a stage."""
 _TABLE = re.compile(re.escape(HEAD) + r"((?:\|.*\n)*)")
 
 
@@ -56,7 +58,7 @@ class Gate:
     def run(self, names: Sequence[str] = (), until: float = float("inf")) -> bool:
         """Returns whether each named stage, or else each one that can run here, has passed."""
         for stage in self._stages:
-            if time.time() < until and (stage.name in names if names else self._is_due(stage)):
+            if time.time() < until and self._is_due(stage, names):
                 commit = self._clean_commit()
                 outcome = self._run(stage, until)
                 self._clean_commit()
@@ -68,9 +70,11 @@ class Gate:
         outcomes = [self.results[name].outcome for name in names or self.results]
         return all(it == "passed" or (not names and it.startswith("not run")) for it in outcomes)
 
-    def _is_due(self, stage: Stage) -> bool:
+    def _is_due(self, stage: Stage, names: Sequence[str]) -> bool:
         outcome, commit, _ = self.results[stage.name]
-        return self._differs(commit, _NOT_DOCS) if outcome == "FAILED" else outcome != "passed"
+        if outcome == "FAILED" and not self._differs(commit, _NOT_DOCS):
+            return False
+        return stage.name in names if names else outcome != "passed"
 
     def _run(self, stage: Stage, until: float) -> str:
         print(f"== {stage.name}", flush=True)
@@ -79,8 +83,14 @@ class Gate:
         if not stage.progress or Progress.read(state / stage.progress).whole:
             shutil.rmtree(state, ignore_errors=True)
         state.mkdir(parents=True, exist_ok=True)
+        started = state / "commit"
+        has_failed = stage.progress and Progress.read(state / stage.progress).named("failed")
+        if has_failed and not self._differs(started.read_text(), _NOT_DOCS):
+            return "FAILED"  # in a run that was interrupted
+        started.write_text(self._clean_commit())
         tools = f"{Path(sys.executable).parent}:{self._root}/build/tools/bin"
         variables = {
+            **{name: text for name, text in os.environ.items() if not name.startswith(_SETTINGS)},
             "PATH": f"{tools}:{os.environ['PATH']}",
             "KVSTORE_REQUIRE_ALL": "1",
             "STATE": str(state),
@@ -92,7 +102,7 @@ class Gate:
             return not subprocess.run(
                 ["bash", "-euo", "pipefail", "-c", command],
                 cwd=self._root,
-                env={**os.environ, **variables},
+                env=variables,
                 capture_output=quiet,
             ).returncode
 

@@ -73,5 +73,10 @@ STAGES = (
     ),
     _pytest("compose", f"{_DOCKER} -k 'not unmodified_images'", _ENGINE),
     _pytest("compose-sidecars", f"{_DOCKER} -k unmodified_images", tuple(PREREQUISITES)),
-    Stage("artifacts", "helm version; make release", needs=_ENGINE),
+    Stage(
+        "artifacts",
+        "helm version; dpkg-deb --version; make release; "
+        "python -m pytest -q --timeout 900 tests/release/getting_started.py",
+        needs=_ENGINE,
+    ),
 )

@@ -44,8 +44,8 @@ class Terminals:
     The default ports in the documentation are mapped to free ports.
     """
 
-    def __init__(self, directory: Path, sources: Path | None = None) -> None:
-        """`sources` replaces this checkout's packages."""
+    def __init__(self, directory: Path, sources: Path | None = None, program: str = "") -> None:
+        """`sources` replaces this checkout's packages, and `program` its `kvstore` command."""
         self.directory = directory
         self.members = _free_members(directory)
         defaults = choose_layout(directory, len(self.members), None, lambda _: True).members
@@ -60,7 +60,8 @@ class Terminals:
         self.missing: set[str] = set()
         """Missing tools whose commands were skipped."""
         fresh = shlex.join((sys.executable, "-m", "kvstore.cli.main"))
-        tools = _command(directory / "bin", fresh if sources else preloaded.shell_command())
+        program = program or (fresh if sources else preloaded.shell_command())
+        tools = _command(directory / "bin", program)
         own = ("KVSTORE_", "ETCDCTL_")
         self.environment = {
             **{name: text for name, text in os.environ.items() if not name.startswith(own)},

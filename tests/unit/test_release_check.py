@@ -66,6 +66,22 @@ def test_a_stage_without_its_prerequisite_is_not_run(root, monkeypatch):
     assert outcomes(root, stages) == ["not run: needs a kubelet"]
 
 
+def test_a_failure_is_not_retried_even_if_the_run_was_interrupted(root):
+    note(root / "build/progress", planned=["1"])
+    note(root / "build/progress", test="1", outcome="failed", at=1e12)
+    stages = [Stage("a", 'cp build/progress "$STATE"; printf a >>build/ran', "progress")]
+    for _ in range(2):
+        assert not Gate(root, stages).run(["a"])
+    (root / PAGE).write_text(HEAD)
+    assert not Gate(root, stages).run()
+    assert (root / "build/ran").read_text() == "a"
+
+
+def test_the_environment_cannot_shorten_a_stage(root, monkeypatch):
+    monkeypatch.setenv("KVSTORE_SOAK_MINUTES", "1")
+    assert Gate(root, [Stage("a", "test ! -v KVSTORE_SOAK_MINUTES")]).run()
+
+
 def test_uncommitted_code_gets_no_result(root):
     stages = [Stage("a", "touch new.py")]
     with pytest.raises(SystemExit, match=r"new\.py"):
