@@ -35,7 +35,7 @@ LEAK_MINUTES = 20
 SAMPLES = 240
 RESTARTS = 8
 FAILED_SHARE_MAX = 0.02
-"""Requests that are sent to one member fail while it restarts."""
+"""Requests that are sent to one member fail while it restarts. The share is for 90 minutes."""
 MEMORY, DESCRIPTORS, LATENCY = "heap, MiB", "descriptors", "p99 latency, ms"
 DISK, WAL, OBJECTS = "disk without the WAL, MiB", "WAL, segments", "allocated objects"
 TOLERANCES = {
@@ -187,7 +187,7 @@ def soak(tmp_path: Path, minutes: float, leak: str = "") -> list[str]:
     assert not [server.name for server in cluster.servers if "Traceback" in server.log()]
     assert 1 <= len(list((tmp_path / "backups").rglob("*.zst"))) <= 4
     for name, failed in load.failed.items():
-        assert failed <= FAILED_SHARE_MAX * load.completed[name], name
+        assert failed <= FAILED_SHARE_MAX * 90 / minutes * load.completed[name], name
     return trends
 
 
