@@ -129,6 +129,7 @@ def secured_cluster(directory: Path, leak: str) -> tuple[Cluster, list[Ports], C
         *(f"--{side}{flag}" for side in ("", "peer-") for flag in (*tls, "client-cert-auth")),
         "--auth-token-ttl=30",
         "--bcrypt-cost=4",
+        "--snapshot-count=2000",
         "--dns-user=root",
         "--auto-compaction-retention=1m",
         f"--backup-destination={directory / 'backups'}",
