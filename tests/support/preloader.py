@@ -33,6 +33,13 @@ PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
 PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "etcd_json"))
 """The other front ends are needed by few tests and would double the import time."""
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
+MODULES = (
+    "kvstore.extensions.consul.app",
+    "kvstore.extensions.mesh.component",
+    "kvstore.security.secret_encryption",
+    "kvstore.security.server_tls",
+    "kvstore.store.storage.check",
+)
 REQUEST_BYTES_MAX = 1 << 20
 
 _CLONE = {"x86_64": 56, "aarch64": 220}
@@ -50,7 +57,7 @@ def preload() -> None:
             importlib.import_module(package).__path__, f"{package}."
         ):
             importlib.import_module(found.name)
-    for name in (*LIBRARIES, "kvstore.server.daemon", "kvstore.store.storage.check"):
+    for name in (*LIBRARIES, *MODULES):
         importlib.import_module(name)
     importlib.import_module("kvstore.base.versions").build_id()
     del sys.modules[COMMAND]
