@@ -74,6 +74,7 @@ def test_certificate_users_and_shutdown(tmp_path: Path) -> None:
         _, index = look_up(root)
         blocked = [connect("root") for _ in range(5)]
         for connection in blocked:
+            look_up(connection)  # the server completes a handshake later than the client
             connection.request("GET", f"{LOOKUP}&index={index}")
         look_up(root)
         assert server.stop() == 0
