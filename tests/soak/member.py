@@ -30,7 +30,11 @@ LIMITS = {
         "RECENT_DELTAS": 100,
         "TEMPLATES_MAX": 32,
     },
-    "store.node.limits": {"HISTORY_SPANS": 16, "SNAPSHOT_MIN_WAL_BYTES": 8 * 1024**2},
+    "store.node.limits": {
+        "HISTORY_SPANS": 16,
+        "REPLICATED_LOG_BYTES": 256 * 1024,
+        "SNAPSHOT_MIN_WAL_BYTES": 8 * 1024**2,
+    },
     "store.storage.limits": {"SEGMENT_BYTES": 8 * 1024**2},
     "store.statemachine.auth.state": {"_CACHE_MAX": 32},
     "store.statemachine.limits": {
