@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
-import pytest
-
 from kvstore.pb import tokens_pb2
 from kvstore.security.settings import LoginConfig
 
@@ -58,6 +56,11 @@ def create_request(user: str) -> tokens_pb2.CreateTokenRequest:
     return tokens_pb2.CreateTokenRequest(name=f"t{uuid4().hex}", user=user)
 
 
-def only(*kinds: str) -> pytest.MarkDecorator:
-    """Marks a test of behavior that is specific to some kinds of token."""
-    return pytest.mark.skipif(KIND not in kinds, reason=f"does not apply to {KIND} tokens")
+def only(*kinds: str):
+    """Collects a test only with the kinds of token whose behavior it describes."""
+
+    def mark(test):
+        test.__test__ = KIND in kinds
+        return test
+
+    return mark
