@@ -27,10 +27,11 @@ KVSTORE = tuple(
 READY = "ready to serve client requests"
 
 
-_PORTS = range(10_000, 32_000, 4)
+_PORTS = (*range(10_000, 20_000, 4), *range(21_000, 32_000, 4))
 """Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
 is used, because by default a member also binds its client port plus two. Sidecars use the port
-between those, and `kvstore.testing` the one after."""
+between those, and `kvstore.testing` the one after. The gap is the default range of a gateway's TCP
+services, where Envoy would share a port with the Envoy of another test."""
 _PORT_RANGES = 8
 _taken = itertools.count(random.randrange(len(_PORTS)))
 
