@@ -46,7 +46,7 @@ class Gate:
         recorded = {name: Result(*rest) for name, *rest in cells}
         self.results = {each.name: recorded.get(each.name, Result()) for each in stages}
         for name, result in self.results.items():
-            if result.outcome == "passed" and self._differs(result.commit, _CODE):
+            if result.outcome == "passed" and not self._holds(name, result.commit):
                 self.results[name] = result._replace(outcome="passed on earlier code")
 
     @property
@@ -78,7 +78,7 @@ class Gate:
 
     def _run(self, stage: Stage, until: float) -> str:
         print(f"== {stage.name}", flush=True)
-        code = self._git("log", "-1", "--format=%h", "--", *_CODE).stdout.strip()
+        code = self._changes(stage.name, "HEAD")[0]
         state = self._root / "build/release-check" / code / stage.name
         if not stage.progress or Progress.read(state / stage.progress).whole:
             shutil.rmtree(state, ignore_errors=True)
@@ -117,6 +117,27 @@ class Gate:
         if progress.named("failed") or progress.named("skipped"):
             return "FAILED"
         return "passed" if progress.whole else str(progress)
+
+    def _holds(self, stage: str, commit: str) -> bool:
+        """Whether a result of that commit is valid for the checkout."""
+        if not self._differs(commit, _CODE):
+            return True
+        is_ancestor = not self._git("merge-base", "--is-ancestor", commit, "HEAD").returncode
+        is_clean = not self._differs("HEAD", _CODE)
+        return is_ancestor and is_clean and not self._changes(stage, f"{commit}..")
+
+    def _changes(self, stage: str, revisions: str) -> list[str]:
+        """Returns the commits that can affect a stage, newest first.
+
+        A change to the code affects every stage, unless an `Affects` trailer lists known ones.
+        """
+        fields = "--format=%h %(trailers:key=Affects,valueonly,unfold,separator=%x20)"
+        log = self._git("log", fields, revisions, "--", *_CODE).stdout.replace(",", " ")
+        return [
+            commit
+            for commit, *named in map(str.split, log.splitlines())
+            if not named or stage in ("ci", *named) or {*named} - {*self.results}
+        ]
 
     def _clean_commit(self) -> str:
         if changes := self._git("status", "--short", "--", *_NOT_DOCS).stdout:

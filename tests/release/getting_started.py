@@ -5,6 +5,7 @@ Requires `make release`, Docker and root. The release check runs this file with 
 
 from __future__ import annotations
 
+import re
 import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
@@ -31,6 +32,17 @@ INSTALL = {
 
 def docker(*arguments: str) -> str:
     return subprocess.check_output(["docker", *arguments], text=True).strip()
+
+
+def test_the_release_has_every_artifact():
+    result = ROOT / "dist/release"
+    subprocess.run(["sha256sum", "-c", "--quiet", "SHA256SUMS"], cwd=result, check=True)
+    kinds = {re.sub(r"^kvstore[-_]\d+\.\d+\.\d+", "", path.name) for path in result.iterdir()}
+    assert {".tar.gz", "-py3-none-any.whl", ".cdx.json", ".changelog", "SHA256SUMS"} <= kinds
+    assert {"-image.tar.gz", "-chart.tgz"} <= kinds
+    assert len(list(result.glob("kvstore_client-*"))) == 2
+    assert sum("manylinux" in kind for kind in kinds) == 4
+    assert any(re.fullmatch(r"-linux-\w+\.tar\.gz", kind) for kind in kinds)
 
 
 @pytest.mark.parametrize("artifact", INSTALL)

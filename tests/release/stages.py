@@ -31,6 +31,7 @@ PREREQUISITES = {
 _DOCKER = "tests/compat/test_docker.py"
 _UPGRADES = "tests/*/test_*_upgrade.py"
 _FORMATS = "tests/process/test_stored_data.py"
+_ETCD = "tests/props/test_machine_against_etcd.py"
 _ENGINE = ("a Docker engine",)
 
 
@@ -38,6 +39,16 @@ def _pytest(name: str, arguments: str, needs: tuple[str, ...] = ()) -> Stage:
     resuming = '-p tests.support.pieces --progress="$STATE/progress" --until="$UNTIL"'
     command = f"python -m pytest -q --timeout 1800 {resuming} {arguments}"
     return Stage(name, command, "progress", needs)
+
+
+def _long(name: str, paths: str) -> Stage:
+    """Returns a part of `make test-long`, without the files whose slow tests another stage runs."""
+    elsewhere = [_DOCKER, _UPGRADES, _FORMATS, _ETCD]
+    for stage in nightly.STAGES:
+        if "-m" not in stage.tests or "slow" in stage.tests:
+            elsewhere += (each for each in stage.tests if each.endswith(".py"))
+    ignored = " ".join(f"--ignore-glob='{each}'" for each in elsewhere)
+    return _pytest(f"long-{name}", f"-m slow {paths} {ignored}")
 
 
 def _nightly(stage: nightly.Stage) -> Stage:
@@ -57,11 +68,12 @@ STAGES = (
     Stage("workflows", "actionlint"),
     _pytest("upgrades", _UPGRADES),
     _pytest("formats", _FORMATS),
-    _pytest("etcd-differential", "tests/props/test_machine_against_etcd.py"),
+    _pytest("etcd-differential", _ETCD),
     _differential("consul", "--operations 10000", "--acls"),
     _differential("zookeeper", "--operations 100000 --members 3", "--security optional"),
-    # The other stages run the files that this one omits.
-    _pytest("long", f"-m slow --ignore={_DOCKER} --ignore={_FORMATS} --ignore-glob='{_UPGRADES}'"),
+    _long("compat", "tests/compat"),
+    _long("process", "tests/process"),
+    _long("other", "--ignore=tests/compat --ignore=tests/process"),
     *map(_nightly, nightly.STAGES),
     *(
         Stage(f"python-{version}", f"PYTHONS=python{version} scripts/test-pythons")
@@ -75,8 +87,9 @@ STAGES = (
     _pytest("compose-sidecars", f"{_DOCKER} -k unmodified_images", tuple(PREREQUISITES)),
     Stage(
         "artifacts",
-        "helm version; dpkg-deb --version; make release; "
-        "python -m pytest -q --timeout 900 tests/release/getting_started.py",
+        'helm version; dpkg-deb --version; git clone -q . "$STATE/clone"; cd "$STATE/clone"; '
+        "make release; "
+        ".venv/bin/python -m pytest -q --timeout 900 tests/release/getting_started.py",
         needs=_ENGINE,
     ),
 )

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import tomllib
 from pathlib import Path
-
-import pytest
 
 from kvstore.server.config import build_config
 from kvstore.server.exits import ExitCode
@@ -60,18 +57,3 @@ def test_declared_python_versions_match_the_tested_ones() -> None:
     assert named == tested.split()
     assert project["requires-python"] == f">={named[0]}"
     assert f"Python {named[0]} to {named[-1]}" in (ROOT / "docs/how-to/install.md").read_text()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(5400)
-def test_release_builds_from_a_fresh_clone(tmp_path: Path) -> None:
-    """Runs `make release`, which tests each artifact itself."""
-    subprocess.run(["git", "clone", "-q", str(ROOT), tmp_path / "clone"], check=True)
-    subprocess.run(["make", "release"], cwd=tmp_path / "clone", check=True)
-    result = tmp_path / "clone" / "dist" / "release"
-    subprocess.run(["sha256sum", "-c", "--quiet", "SHA256SUMS"], cwd=result, check=True)
-    kinds = {re.sub(r"^kvstore[-_]\d+\.\d+\.\d+", "", path.name) for path in result.iterdir()}
-    assert {".tar.gz", "-py3-none-any.whl", ".cdx.json", ".changelog", "SHA256SUMS"} <= kinds
-    assert len(list(result.glob("kvstore_client-*"))) == 2
-    assert any("manylinux" in kind for kind in kinds)
-    assert any(re.fullmatch(r"-linux-\w+\.tar\.gz", kind) for kind in kinds)

@@ -12,12 +12,12 @@ from tests.support.builds import ROOT
 from tests.support.pieces import note
 
 
-def commit(root, name, text="x"):
+def commit(root, name, text="x", message="change"):
     (root / name).parent.mkdir(parents=True, exist_ok=True)
     (root / name).write_text(text)
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
-    for words in ("init", "add -A", "commit -m change"):
-        subprocess.run([*git, *words.split()], cwd=root, check=True, capture_output=True)
+    for words in (["init"], ["add", "-A"], ["commit", "-m", message]):
+        subprocess.run([*git, *words], cwd=root, check=True, capture_output=True)
 
 
 @pytest.fixture
@@ -43,6 +43,17 @@ def test_stages_run_again_only_after_a_change_that_concerns_them(root):
     commit(root, "requirements-run.lock")
     assert outcomes(root, stages) == ["passed on earlier code", "FAILED"]
     assert not Gate(root, stages[:1]).run(until=0)
+
+
+@pytest.mark.parametrize(("named", "valid"), [("a", ["b"]), ("a, b", []), ("misspelled", [])])
+def test_a_fix_can_name_the_stages_that_it_affects(root, named, valid):
+    stages = [Stage(name, "true") for name in ("ci", "a", "b")]
+    assert Gate(root, stages).run()
+    commit(root, "raft/x.py", message=f"Fix\n\nAffects: {named}")
+    results = Gate(root, stages).results
+    assert [name for name in results if results[name].outcome == "passed"] == valid
+    (root / "raft/x.py").write_text("uncommitted")
+    assert "passed" not in outcomes(root, stages)
 
 
 @pytest.mark.parametrize(
