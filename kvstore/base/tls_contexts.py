@@ -8,7 +8,10 @@ and the chain are still verified.
 
 from __future__ import annotations
 
+import os
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 
 def new_context(protocol: int) -> ssl.SSLContext:
@@ -23,6 +26,28 @@ def web_context(ca_file: str | None = None) -> ssl.SSLContext:
     cannot be loaded.
     """
     return _without_strictness(ssl.create_default_context(cafile=ca_file))
+
+
+@contextmanager
+def key_file(pair: bytes) -> Iterator[str]:
+    """Yields the path of a temporary file with `pair`, because `ssl` loads keys only from files.
+
+    The file exists only in memory, if the system allows it.
+    """
+    if hasattr(os, "memfd_create"):  # conda's Python lacks it even on Linux
+        with open(os.memfd_create("certificate"), "wb") as file:
+            file.write(pair)
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+        return
+    import tempfile
+
+    # Only the owner can read the directory. Windows could not reopen a NamedTemporaryFile.
+    in_memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    with tempfile.TemporaryDirectory(dir=in_memory) as directory:
+        with open(os.path.join(directory, "certificate"), "wb") as file:
+            file.write(pair)
+        yield file.name
 
 
 def _without_strictness(context: ssl.SSLContext) -> ssl.SSLContext:

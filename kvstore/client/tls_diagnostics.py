@@ -5,16 +5,12 @@ This module is imported only after a failure, or to validate a certificate.
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from kvstore.base.tls_contexts import new_context
+from kvstore.base.tls_contexts import key_file, new_context
 from kvstore.client.limits import HANDSHAKE_S, TLS_ALERT_WAIT_S
 
 if TYPE_CHECKING:
@@ -93,7 +89,7 @@ def _load_client_certificate(context: ssl.SSLContext, tls: _TlsSettings) -> None
         raise ValueError(f"cannot load {tls.name('cert')}: no PEM certificate found")
     if b"PRIVATE KEY-----" not in key:
         raise ValueError(f"cannot load {tls.name('key')}: no PEM private key found")
-    with _in_file(cert + b"\n" + key) as path:
+    with key_file(cert + b"\n" + key) as path:
         try:
             context.load_cert_chain(path, password=_no_password)
         except _EncryptedKeyError:
@@ -111,27 +107,6 @@ def _load_client_certificate(context: ssl.SSLContext, tls: _TlsSettings) -> None
                 f"cannot load certificate {tls.name('cert')} with key {tls.name('key')}: one of "
                 "them is corrupt"
             ) from None
-
-
-@contextmanager
-def _in_file(pair: bytes) -> Iterator[str]:
-    """Yields the path of a temporary file with `pair`, because `ssl` loads keys only from files.
-
-    On Linux, the file exists only in memory.
-    """
-    if hasattr(os, "memfd_create"):
-        with open(os.memfd_create("certificate"), "wb") as file:
-            file.write(pair)
-            file.flush()
-            yield f"/proc/self/fd/{file.fileno()}"
-        return
-    import tempfile
-
-    # Only the owner can read the directory. Windows could not reopen a NamedTemporaryFile.
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory, "certificate")
-        path.write_bytes(pair)
-        yield str(path)
 
 
 class _EncryptedKeyError(Exception):

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import ssl
 import time
 from collections.abc import Mapping
@@ -23,7 +22,7 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from kvstore.base.atomic_files import write_atomic
-from kvstore.base.tls_contexts import new_context
+from kvstore.base.tls_contexts import key_file, new_context
 from kvstore.security import pem_files
 from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
@@ -338,17 +337,9 @@ def _trust(context: ssl.SSLContext, authorities: str, purpose: ssl.Purpose) -> N
 
 
 def _load_key_pair(context: ssl.SSLContext, pair: bytes) -> None:
-    """Loads a certificate and key into the context.
-
-    OpenSSL only reads files. An in-memory file ensures that it loads exactly the validated bytes.
-    """
-    descriptor = os.memfd_create("certificate")
-    try:
-        with open(descriptor, "wb", closefd=False) as file:
-            file.write(pair)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=_no_password)
-    finally:
-        os.close(descriptor)
+    """Loads exactly the validated certificate and key, even if their files have changed since."""
+    with key_file(pair) as path:
+        context.load_cert_chain(path, password=_no_password)
 
 
 def _no_password() -> str:

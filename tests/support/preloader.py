@@ -190,7 +190,8 @@ def main() -> None:
             if pid_to_wait_for is None:
                 connection.close()
             else:
-                waiting[os.pidfd_open(pid_to_wait_for)] = connection, pid_to_wait_for
+                pidfd = ctypes.CDLL(None).syscall(434, pid_to_wait_for, 0)  # not in conda's `os`
+                waiting[pidfd] = connection, pid_to_wait_for
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from kvstore.base.tls_contexts import key_file
 from kvstore.security.credentials import Credentials, self_signed_pair, server_context
 from kvstore.security.pem_files import (
     BadFileError,
@@ -169,3 +170,12 @@ async def test_self_signed_certificate_is_regenerated_at_runtime(tmp_path: Path)
     assert expired.snapshot is not None
     first = expired.snapshot.pair
     assert (await expired.current()).pair.certificates != first.certificates
+
+
+def test_a_python_without_memfd_create_loads_keys(own: IssuedCertificate, monkeypatch) -> None:
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    pair = read_pair(str(own.cert), str(own.key), "cert", "key")
+    assert isinstance(server_context(TlsSettings(""), pair.pem, "", ()), ssl.SSLContext)
+    with key_file(pair.pem) as path:
+        assert Path(path).parent.stat().st_mode & 0o077 == 0
+    assert not Path(path).parent.exists()

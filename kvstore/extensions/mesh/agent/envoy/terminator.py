@@ -100,8 +100,9 @@ class ConnectionTerminator:
 # pidfd_getfd(2) and reset it, which looks to Envoy like a reset by the peer.
 
 
+_OPEN: Final = 434
 _GETFD: Final = 438
-"""System call number of pidfd_getfd, the same on all architectures."""
+"""System call numbers of pidfd_open and pidfd_getfd, the same on all architectures."""
 _ESTABLISHED: Final = "01"
 _UNSPECIFIED: Final = bytes(16)
 """An AF_UNSPEC address. Connecting a socket to it drops the socket's connection."""
@@ -124,7 +125,8 @@ def reset_connections(pid: int, targets: Iterable[ConnectionAddresses]) -> set[C
     inodes = {established[each]: each for each in targets if each in established}
     if not inodes:
         return reset
-    process = os.pidfd_open(pid)
+    process = _libc().syscall(_OPEN, pid, 0)  # conda's Python lacks os.pidfd_open
+    _check(process)
     try:
         for number, inode in _sockets(pid):
             # The process may have closed the descriptor and reused its number since the scan.
