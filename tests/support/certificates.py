@@ -19,6 +19,7 @@ __all__ = ("CertificateAuthority", "IssuedCertificate")
 _numbers = itertools.count(1)
 _BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 SERVERS_ONLY = _BOTH[:1]
+_SIGNS_CERTIFICATES = x509.KeyUsage(*[False] * 5, True, True, False, False)
 
 
 def _name(common_name: str) -> x509.Name:
@@ -55,8 +56,14 @@ class CertificateAuthority:
     """A certificate authority. Its own certificate is stored in `file`."""
 
     def __init__(
-        self, directory: Path, name: str = "authority", parent: CertificateAuthority | None = None
+        self,
+        directory: Path,
+        name: str = "authority",
+        parent: CertificateAuthority | None = None,
+        *,
+        strict: bool = False,
     ) -> None:
+        """Like many real CAs, it fails the default checks of Python 3.13, unless it is `strict`."""
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
         self.name = _name(name)
@@ -64,9 +71,10 @@ class CertificateAuthority:
         self.parent = parent
         """The parent CA. If set, issued certificates include this CA's certificate in their
         chain."""
-        self.certificate = (parent or self)._sign(
-            self.name, self._key, [x509.BasicConstraints(ca=True, path_length=None)]
-        )
+        extensions = [x509.BasicConstraints(ca=True, path_length=None)]
+        if strict:
+            extensions.append(_SIGNS_CERTIFICATES)
+        self.certificate = (parent or self)._sign(self.name, self._key, extensions, critical=strict)
         self.file = directory / f"{name}.pem"
         self.file.write_bytes(self.certificate.public_bytes(serialization.Encoding.PEM))
 
@@ -76,6 +84,8 @@ class CertificateAuthority:
         key: ec.EllipticCurvePrivateKey,
         extensions: Sequence[x509.ExtensionType],
         days: float = 2,
+        *,
+        critical: bool = False,
     ) -> x509.Certificate:
         now = datetime.now(UTC)
         builder = (
@@ -93,7 +103,7 @@ class CertificateAuthority:
             )
         )
         for extension in extensions:
-            builder = builder.add_extension(extension, critical=False)
+            builder = builder.add_extension(extension, critical)
         return builder.sign(self._key, hashes.SHA256())
 
     def issue(

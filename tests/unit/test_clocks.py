@@ -4,6 +4,7 @@ elections."""
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -68,6 +69,7 @@ ALLOWED = {
     "kvstore/security/certificates.py": 4,
     "kvstore/security/signed_tokens.py": 1,
 }
+MAY_READ = re.compile(r"time\.\w|date\.\w|wall_s|from time ")
 IO_THROTTLE = "kvstore/store/storage/disk.py"
 CLOCKLESS = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/store/storage")
 """Packages that receive the time as an argument or need none. The I/O throttle is the exception."""
@@ -91,8 +93,8 @@ def trees(*tops: str) -> Iterator[tuple[str, ast.AST]]:
     slow."""
     for top in tops:
         for path in sorted((ROOT / top).rglob("*.py")):
-            if not path.name.endswith("_pb2.py"):
-                yield str(path.relative_to(ROOT)), ast.parse(path.read_text())
+            if not path.name.endswith("_pb2.py") and MAY_READ.search(text := path.read_text()):
+                yield str(path.relative_to(ROOT)), ast.parse(text)
 
 
 def test_wall_clock_is_read_only_where_allowed() -> None:

@@ -123,7 +123,7 @@ def test_decompression_is_bounded(backup: bytes, monkeypatch: pytest.MonkeyPatch
     assert "does not contain a backup" in snapshot("status", gzip.compress(bytes(10**6))).output
     header = tarfile.TarInfo("huge")
     header.type, header.size = tarfile.XHDTYPE, 2**32
-    assert "headers of the tar file" in snapshot("status", header.tobuf()).output
+    assert "headers of the tar file" in snapshot("status", header.tobuf() + bytes(17 << 20)).output
     monkeypatch.setattr(unpacking, "_SLACK_BYTES", 4096)
     assert "unpacks to more than" in snapshot("status", gzip.compress(backup + bytes(10**6))).output
 

@@ -308,7 +308,7 @@ def test_digest_authentication_resends_through_the_service(site: Site, library, 
 
 @every_library
 def test_https_verifies_the_service_name(site: Site, library, tmp_path) -> None:
-    ca = CertificateAuthority(tmp_path)
+    ca = CertificateAuthority(tmp_path, strict=True)  # each library applies its own rules
     names: list[str] = []
 
     def serving(host: str) -> ssl.SSLContext:

@@ -33,7 +33,7 @@ from tests.unit.registry.cluster import (
     registry_cluster,
 )
 from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 LOOPBACK = tuple(map(network, ("127.0.0.0/8", "::1/128")))
 
@@ -176,7 +176,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
 def test_handover(tmp_path: Path, crash: bool) -> None:
     """After a crash or a stop, another member resumes the heartbeats before they expire."""
 
-    @on_leaping_loop
+    @in_simulated_time
     async def go() -> None:
         names = ("a", "b", "c")
         async with (

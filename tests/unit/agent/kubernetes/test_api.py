@@ -83,7 +83,8 @@ async def test_plugin_runs_again_when_its_token_expires_or_is_rejected(tmp_path:
 async def test_plugin_provides_a_client_certificate(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path, "ca")
     server, client = authority.issue("server"), authority.issue("ann")
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.file)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_verify_locations(authority.file)
     tls.load_cert_chain(server.cert, server.key)
     tls.verify_mode = ssl.CERT_REQUIRED
     authority.file.rename(tmp_path / "ca.crt")

@@ -14,7 +14,7 @@ from kvstore.registry.health_reserve import submit_health
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 MIB = 1024**2
 VALUE = bytes(MIB // 4)
@@ -54,7 +54,7 @@ def excess_mib(node: Node) -> float:
     ("names", "kind"),
     [("a", CommandKind.PUT), ("abc", CommandKind.TXN), ("abc", CommandKind.BATCH)],
 )
-@on_leaping_loop
+@in_simulated_time
 async def test_concurrent_writes_stop_at_the_quota(
     tmp_path: Path, names: Sequence[str], kind: CommandKind
 ) -> None:

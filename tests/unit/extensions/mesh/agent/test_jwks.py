@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -286,8 +287,8 @@ def test_a_jwks_uri_may_have_every_format_that_envoy_reads(issuer: Issuer) -> No
 
 @on_loop
 async def test_slow_issuer_does_not_block_others(tmp_path: Path) -> None:
-    silent = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
-    name = f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+    silent = socket.create_server(("127.0.0.1", 0))
+    name = f"http://127.0.0.1:{silent.getsockname()[1]}"
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
     while not harness.socket.exists():  # noqa: ASYNC110
