@@ -73,6 +73,7 @@ def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     assert len(progress.left) == len(progress.planned) == 4
 
 
+@pytest.mark.slow
 def test_parallel_runs_execute_each_test_once(tmp_path: Path) -> None:
     run(tmp_path, f"--shared={tmp_path / 'shared'}", "--deselect=test_three.py::test[b]")
     (tmp_path / "counts" / PROGRESS).unlink()
@@ -80,6 +81,7 @@ def test_parallel_runs_execute_each_test_once(tmp_path: Path) -> None:
     assert (tmp_path / "ran").read_text() == "acb"
 
 
+@pytest.mark.slow
 def test_tests_claimed_by_a_parallel_run_do_not_block_module_teardown(tmp_path: Path) -> None:
     shared, other = f"--shared={tmp_path / 'shared'}", tmp_path / "test_two.py"
     other.write_text("def test():\n    pass\n")

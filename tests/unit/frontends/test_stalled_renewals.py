@@ -244,7 +244,7 @@ def is_expired(entry):
     return entry is None or entry.instance.silent or entry.instance.stale
 
 
-@pytest.mark.parametrize("authenticated", [False, True])
+@pytest.mark.parametrize("authenticated", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @every_api
 @in_simulated_time
