@@ -73,7 +73,8 @@ STAGES = (
     _differential("zookeeper", "--operations 100000 --members 3", "--security optional"),
     _long("compat", "tests/compat"),
     _long("process", "tests/process"),
-    _long("other", "--ignore=tests/compat --ignore=tests/process"),
+    _long("sim", "tests/sim"),
+    _long("other", "--ignore=tests/{compat,process,sim}"),
     *map(_nightly, nightly.STAGES),
     *(
         Stage(f"python-{version}", f"PYTHONS=python{version} scripts/test-pythons")
