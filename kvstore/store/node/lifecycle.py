@@ -323,6 +323,7 @@ class MemberRuntime:
         await self.swaps.close()
         await self.loop.stop()
         await self._log_reads.close()
+        self.opened.files.freeze_sizes()
         await self.copies.run(lambda: self._close_files(clean))
         await self.copies.close()
         await self.response_worker.close()

@@ -66,7 +66,8 @@ class MemberFiles:
         self._layout = layout
         self._lock = lock
         self._store: Store | None = None
-        self._sizes_before_swap: StoreSizes | None = None
+        self._sizes = StoreSizes(0, 0)
+        self._sizes_frozen = False
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = StateMachineConfig(
             min_lease_ttl_s=minimum_ttl_s(ticks, config.heartbeat_ms),
@@ -254,18 +255,23 @@ class MemberFiles:
         return self._store is not None
 
     def store_sizes(self) -> StoreSizes:
-        """Returns the store's sizes, or the old store's during a swap. Safe to call on the loop."""
-        if self._sizes_before_swap is not None:
-            return self._sizes_before_swap
-        return StoreSizes(self.store.size_bytes(), self.store.size_in_use_bytes())
+        """Returns the store's sizes, or the last ones while frozen. Safe to call on the loop."""
+        if not self._sizes_frozen:
+            self._sizes = StoreSizes(self.store.size_bytes(), self.store.size_in_use_bytes())
+        return self._sizes
+
+    def freeze_sizes(self) -> None:
+        """Freezes `store_sizes`. Call this on the loop before a thread closes the store."""
+        self._sizes_frozen = True
 
     def begin_swap(self) -> None:
-        """Freezes `store_sizes`. Call this on the loop before a thread closes the store."""
-        self._sizes_before_swap = self.store_sizes()
+        """Freezes `store_sizes` at their current values."""
+        self.store_sizes()
+        self.freeze_sizes()
 
     def end_swap(self) -> None:
         """Unfreezes `store_sizes`. Call this on the loop once the new store is open."""
-        self._sizes_before_swap = None
+        self._sizes_frozen = False
 
     @property
     def _next_store(self) -> Path:
