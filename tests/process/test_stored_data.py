@@ -7,6 +7,7 @@ import json
 import lzma
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -18,6 +19,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.registry import Status
+from kvstore.pb import rpc_pb2
 from kvstore.store.storage.check import check_data_dir
 from tests.stored import make
 from tests.stored.contents import read, start
@@ -25,6 +27,7 @@ from tests.support import commits
 from tests.support import zookeeper_frames as frames
 from tests.support.command import kvstore
 from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.rpc import Rpc
 from tests.support.servers import READY, Cluster, free_ports, make_cluster
 from tests.support.time_limits import until
 
@@ -199,6 +202,27 @@ def test_consul_records_and_snapshots_of_earlier_commits(commit, tmp_path):
     with make_cluster(tmp_path / "new", extra=[flag]):
         call("PUT", "snapshot", snapshot)
         check(None)  # snapshots omit sessions
+
+
+@pytest.mark.slow
+def test_health_reserve_of_an_earlier_commit(tmp_path):
+    with started_at("a012ac6f", tmp_path) as cluster, Client(cluster.endpoints) as client:
+        (server,) = cluster.servers
+        for name in ("old", "new"):
+            client.registry.register(name, port=80, ttl=3600).release()
+        with Rpc(server.endpoint) as rpc:
+            full = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm=rpc_pb2.NOSPACE)
+            rpc.call("Maintenance", "Alarm", full)
+        client.registry.drain("old")
+        expected = read(server.endpoint)
+        server.kill()
+        shutil.rmtree(server.data_dir / "member/db")  # so that the new code applies the entries
+        server.variables = {}
+        start(server)
+        assert read(server.endpoint) == expected
+        client.registry.drain("new")
+        for name in ("old", "new"):
+            assert not any(each.routable for each in client.registry.get_instances(name))
 
 
 @pytest.mark.slow
