@@ -21,7 +21,7 @@ A health change that a full store rejects is retried in the reserve (see `health
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -303,6 +303,16 @@ class _QueuedWrite(NamedTuple):
     traces: Sequence[Trace]
 
 
+class _AwaitedLeases:
+    """The leases of those writes whose clients are still waiting."""
+
+    def __init__(self, writes: list[_QueuedWrite]) -> None:
+        self._writes = writes
+
+    def __iter__(self) -> Iterator[int]:
+        return iter([each.item.lease for each in self._writes if not each.future.done()])
+
+
 class WriteBatcher:
     """Collects this member's single-key changes and proposes them in batches."""
 
@@ -389,7 +399,8 @@ class WriteBatcher:
         self._in_flight += 1
         # The leader starts the TTL of a new lease at once, but its holder first needs a response.
         new_leases = ExitStack()
-        if leases := [each.item.lease for each in batch if each.item.lease]:
+        if leased := [each for each in batch if each.item.lease]:
+            leases = _AwaitedLeases(leased)
             new_leases.enter_context(self._node.renewals.keeping_alive(leases, batch[0].principal))
         with TraceScope([trace for each in batch for trace in each.traces]):
             items = [each.item for each in batch]

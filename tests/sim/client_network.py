@@ -143,13 +143,22 @@ class _UnaryCall:
         self._done: Done | None = done
         self._credentials = credentials
         self._ticket = 0
+        self._task: asyncio.Task[None] | None = None
 
     def begin(self, timeout_ns: int) -> None:
         """Sends the request."""
         network = self._network
-        network.world.after(timeout_ns, self._end, CallResult(CallStatus.LOST))
+        network.world.after(timeout_ns, self._time_out)
         if not network.lost():
             network.world.after(network.delay_ns(), self._arrive)
+
+    def _time_out(self) -> None:
+        """Cancels a registry call, as the real transports do, because a pending one keeps its
+        instance alive. Other calls continue, like those of a client that has vanished."""
+        task = self._task
+        if task and not task.done() and self._process.alive and ".Registry/" in self._path:
+            self._process.loop.call_soon(task.cancel)
+        self._end(CallResult(CallStatus.LOST))
 
     def _end(self, result: CallResult) -> None:
         done, self._done = self._done, None
@@ -192,7 +201,7 @@ class _UnaryCall:
         if isinstance(result, bytes):
             call.reply(result)
         elif result is not None:
-            process.loop.create_task(self._await(call, result))
+            self._task = process.loop.create_task(self._await(call, result))
 
     async def _await(self, call: Call, result: Coroutine[Any, Any, bytes]) -> None:
         try:

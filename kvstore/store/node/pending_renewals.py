@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -41,7 +41,7 @@ class _Renewal:
     __slots__ = ("caller", "due", "identity", "lease_ids")
 
     def __init__(
-        self, lease_ids: Sequence[int], identity: bytes | None, due: float, caller: Caller | None
+        self, lease_ids: Iterable[int], identity: bytes | None, due: float, caller: Caller | None
     ) -> None:
         self.caller = caller
         self.lease_ids = lease_ids
@@ -81,10 +81,10 @@ class PendingRenewals:
 
     @contextmanager
     def keeping_alive(
-        self, lease_ids: Sequence[int], principal: Principal | None
+        self, lease_ids: Iterable[int], principal: Principal | None
     ) -> Iterator[None]:
         """Has the leader keep these leases alive during the block, if `principal` may renew
-        them."""
+        them. `lease_ids` is iterated again for each renewal."""
         renewal = self._add(lease_ids, principal, None)
         try:
             yield
@@ -116,7 +116,7 @@ class PendingRenewals:
         self._batcher.add(lease_id, caller, partial(self._pending.pop, renewal), done)
 
     def _add(
-        self, lease_ids: Sequence[int], principal: Principal | None, caller: Caller | None
+        self, lease_ids: Iterable[int], principal: Principal | None, caller: Caller | None
     ) -> _Renewal:
         identity = None if principal is None else principal.packed
         renewal = _Renewal(lease_ids, identity, self._loop.time() + _CHECK_S, caller)

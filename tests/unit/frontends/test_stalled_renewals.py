@@ -332,6 +332,29 @@ async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
         assert changes.events() == ["registered"]
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+@in_simulated_time
+async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
+    async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
+        leader, follower = await opened.world.leader(), await opened.world.follower()
+        client = Client(opened, follower.node.config.name, "")
+
+        def register(name, **more):
+            instance = {"name": {"service": name, "id": name}, "address": "10.0.0.1:80", "ttl_s": 2}
+            return asyncio.create_task(client.registry("Register", instance=instance | more))
+
+        if not is_new:
+            await register("dead")
+        changes = Observer(leader, None)
+        async with lagging(follower):
+            dead, waiting = register("dead", version="2"), register("waiting")
+            await asyncio.sleep(0.5)
+            dead.cancel()
+            await asyncio.sleep(3.5)
+            assert [it.name.id for _, it in changes.deltas if is_expired(it.after)] == ["dead"]
+        await waiting
+
+
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
 @in_simulated_time
 async def test_zookeeper_sessions_survive(tmp_path, position):
