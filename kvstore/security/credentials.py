@@ -247,6 +247,8 @@ class Credentials:
             raise BadFileError(
                 f"OpenSSL rejected certificate {pair.path}, its key or another TLS setting: {error}"
             ) from None
+        except OSError as error:
+            raise BadFileError(f"cannot pass certificate {pair.path} to OpenSSL: {error}") from None
 
 
 def self_signed_pair(settings: SelfSignedSettings) -> LoadedKeyPair:

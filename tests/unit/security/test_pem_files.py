@@ -7,6 +7,7 @@ import ssl
 from codecs import BOM_UTF8
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -179,3 +180,22 @@ def test_a_python_without_memfd_create_loads_keys(own: IssuedCertificate, monkey
     with key_file(pair.pem) as path:
         assert Path(path).parent.stat().st_mode & 0o077 == 0
     assert not Path(path).parent.exists()
+
+
+@on_loop
+async def test_a_system_error_during_a_reload_rejects_clients_until_a_retry(
+    ca: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
+    crl = tmp_path / "crl"
+    crl.write_bytes(ca.revoke())
+    files = {"certificate": own.cert, "key": own.key, "authorities": ca.file, "revoked": crl}
+    credentials = Credentials(TlsSettings("", **{name: str(it) for name, it in files.items()}))
+    await credentials.open()
+    old = await credentials.current()
+    crl.write_bytes(ca.revoke(ca.issue("stolen")))
+    with patch("os.memfd_create", side_effect=OSError(24, "Too many open files"), create=True):
+        for _ in range(2):
+            with pytest.raises(BadFileError, match="Too many open files"):
+                await credentials.current()
+    with patch("kvstore.security.credentials.RETRY_S", 0):
+        assert await credentials.current() is not old
