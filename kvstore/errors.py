@@ -65,7 +65,8 @@ class EtcdError(Exception):
     @property
     def retryable(self) -> bool:
         """Whether the same request may succeed later or on another member."""
-        return self.code in (Code.UNAVAILABLE, Code.ABORTED) or self == TOO_MANY_REQUESTS
+        is_overloaded = self in (TOO_MANY_REQUESTS, REGISTRY_OVERLOADED)
+        return is_overloaded or self.code in (Code.UNAVAILABLE, Code.ABORTED)
 
 
 def detach(error: EtcdError) -> None:
@@ -120,6 +121,10 @@ LEASE_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: lease already exist
 LEASE_TTL_TOO_LARGE = _error(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 WATCH_CANCELED = _error(Code.CANCELLED, "etcdserver: watch canceled")
 TOO_MANY_REQUESTS = _error(Code.UNKNOWN, "etcdserver: too many requests")
+REGISTRY_OVERLOADED = _error(
+    Code.RESOURCE_EXHAUSTED,
+    "registry: this member has too many requests in flight; try again later",
+)
 """etcd declares this error as ResourceExhausted, but sends it to clients as Unknown."""
 
 # Membership.

@@ -265,6 +265,7 @@ _BY_ENTRY: dict[str, type[KvError]] = {
     catalogue.LEASE_NOT_FOUND.message: LeaseNotFoundError,
     catalogue.LEASE_EXISTS.message: LeaseExistsError,
     catalogue.TOO_MANY_REQUESTS.message: TooManyRequestsError,
+    catalogue.REGISTRY_OVERLOADED.message: TooManyRequestsError,
     catalogue.MEMBER_NOT_FOUND.message: MemberNotFoundError,
     catalogue.NOT_LEADER.message: NotLeaderError,
     catalogue.NO_LEADER.message: NoLeaderError,

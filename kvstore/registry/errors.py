@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
+from kvstore.errors import REGISTRY_OVERLOADED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.model.names import InstanceName
 
 CONTENDED = EtcdError(
@@ -67,10 +67,7 @@ def no_instance(name: InstanceName) -> EtcdError:
 def not_written(error: EtcdError) -> EtcdError:
     """Rewords a failed write for users, explaining a missing leader or quorum."""
     if error == TOO_MANY_REQUESTS:
-        return EtcdError(
-            Code.RESOURCE_EXHAUSTED,
-            "registry: this member has too many requests in flight; try again later",
-        )
+        return EtcdError(REGISTRY_OVERLOADED.code, REGISTRY_OVERLOADED.message)
     if error.code is not Code.UNAVAILABLE:
         return error
     outcome_note = "" if error.outcome_known else "; the change may or may not have been applied"

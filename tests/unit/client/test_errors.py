@@ -7,7 +7,8 @@ import pytest
 from kvstore import errors as catalogue
 from kvstore.client import errors
 from kvstore.client.errors import KvError, Outcome, from_status
-from kvstore.errors import CATALOGUE, Code, EtcdError, lookup
+from kvstore.errors import CATALOGUE, TOO_MANY_REQUESTS, Code, EtcdError, lookup
+from kvstore.registry.errors import not_written
 
 REFUSED = "failed to connect to all addresses; last error: UNKNOWN: connection refused"
 
@@ -93,3 +94,10 @@ def test_mark_unknown_changes_the_outcome() -> None:
     assert error.outcome is Outcome.UNKNOWN
     assert not error.outcome_known
     assert "unknown" in repr(error)
+
+
+def test_an_overloaded_registry_is_recognized() -> None:
+    sent = not_written(TOO_MANY_REQUESTS)
+    error = errors.from_status(sent.code, sent.message, write=True)
+    assert isinstance(error, errors.TooManyRequestsError) and error.retryable
+    assert (error.code, error.outcome) == (Code.RESOURCE_EXHAUSTED, Outcome.NOT_APPLIED)
