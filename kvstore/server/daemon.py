@@ -123,7 +123,7 @@ async def run(
             await server.stop(grace_s=0.0 if code is ExitCode.DISK_FAILED else CALL_GRACE_S)
     except TimeoutError:
         _LOG.error("graceful shutdown timed out after %g s", STOP_LIMIT_S)
-        code = code or ExitCode.FAILED
+        code = code or (ExitCode.DISK_FAILED if server.is_closing_files else ExitCode.FAILED)
     except StorageError as error:
         _LOG.error("the most recent writes may not have reached the disk: %s", error)
         code = code or ExitCode.DISK_FAILED
@@ -248,6 +248,11 @@ class _Server:
             self._process,
         ):
             await stage.aclose()
+
+    @property
+    def is_closing_files(self) -> bool:
+        has_started = hasattr(self, "node") and hasattr(self.node, "runtime")
+        return has_started and self.node.runtime.is_closing_files
 
     def _create_node(self) -> Node:
         config, metrics, security = self._config, self._metrics, self._security

@@ -180,3 +180,14 @@ def test_shutdown_completes_when_log_output_blocks(tmp_path: Path) -> None:
     finally:
         process.kill()
         process.wait()
+
+
+@pytest.mark.slow
+def test_a_disk_that_hangs_during_shutdown_is_reported(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        (server,) = cluster.servers
+        assert server.stop() == 0
+        server.variables["KVSTORE_FAULTS"] = "store.before_final_sync=sleep:60s"
+        server.start()
+        server.process.terminate()
+        assert server.process.wait(25) == 6

@@ -127,6 +127,8 @@ class MemberRuntime:
         self._leaving: dict[int, Member] = {}
         self._durable_members: Mapping[int, Member] = {}
         self._stopped = False
+        self.is_closing_files = False
+        """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
         self._notify_members_changed: Callable[[], None] = lambda: None
         self._counters = CoreCounters(metrics)
         self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
@@ -318,6 +320,7 @@ class MemberRuntime:
         self.core.close()
         self.peer_rpc.close()
         await self.peers.stop()
+        self.is_closing_files = True
         if clean:
             await self._drain()
         await self.swaps.close()
@@ -325,6 +328,7 @@ class MemberRuntime:
         await self._log_reads.close()
         self.opened.files.freeze_sizes()
         await self.copies.run(lambda: self._close_files(clean))
+        self.is_closing_files = False
         await self.copies.close()
         await self.response_worker.close()
 
