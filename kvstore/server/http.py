@@ -139,7 +139,7 @@ class HttpServers:
 
         def check_origin(request: Request) -> str:
             """Rejects cross-origin requests while authentication is disabled. With authentication,
-            requests need a token, which browsers never add automatically."""
+            requests need a token, which browsers add only if an application set the cookie."""
             rejection = None if identities.auth.enabled else origin_policy.denial(request)
             return "" if rejection is None else f"{rejection[0]}; see --cors"
 
