@@ -57,6 +57,7 @@ class Gate:
 
     def run(self, names: Sequence[str] = (), until: float = float("inf")) -> bool:
         """Returns whether each named stage, or else each one that can run here, has passed."""
+        self._clean_commit()
         for stage in self._stages:
             if time.time() < until and self._is_due(stage, names):
                 commit = self._clean_commit()
@@ -120,6 +121,8 @@ class Gate:
 
     def _holds(self, stage: str, commit: str) -> bool:
         """Whether a result of that commit is valid for the checkout."""
+        if stage in ("ci", "workflows"):
+            return not self._differs(commit, _NOT_DOCS)
         if not self._differs(commit, _CODE):
             return True
         is_ancestor = not self._git("merge-base", "--is-ancestor", commit, "HEAD").returncode
@@ -132,11 +135,13 @@ class Gate:
         A change to the code affects every stage, unless an `Affects` trailer lists known ones.
         """
         fields = "--format=%h %(trailers:key=Affects,valueonly,unfold,separator=%x20)"
-        log = self._git("log", fields, revisions, "--", *_CODE).stdout.replace(",", " ")
+        log = self._git("log", "--full-history", fields, revisions, "--", *_CODE).stdout.replace(
+            ",", " "
+        )
         return [
             commit
             for commit, *named in map(str.split, log.splitlines())
-            if not named or stage in ("ci", *named) or {*named} - {*self.results}
+            if not named or stage in named or {*named} - {*self.results}
         ]
 
     def _clean_commit(self) -> str:

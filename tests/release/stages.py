@@ -37,7 +37,8 @@ _ENGINE = ("a Docker engine",)
 
 def _pytest(name: str, arguments: str, needs: tuple[str, ...] = ()) -> Stage:
     resuming = '-p tests.support.pieces --progress="$STATE/progress" --until="$UNTIL"'
-    command = f"python -m pytest -q --timeout 1800 {resuming} {arguments}"
+    # Status 5 means that no test was left. The progress file then decides.
+    command = f"python -m pytest -q --timeout 1800 {resuming} {arguments} || [ $? = 5 ]"
     return Stage(name, command, "progress", needs)
 
 

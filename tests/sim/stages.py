@@ -61,6 +61,16 @@ STAGES = (
         "mutants", ("tests/sim/test_mutants.py",), {"seeds until each known bug was found": r"M\d+"}
     ),
     Stage("determinism", ("tests/sim/test_determinism.py",), {"pairs of runs": "pairs"}),
+    Stage(
+        "scenarios",
+        (
+            "tests/sim/test_changing_members.py",
+            "tests/sim/test_lease_checkpoints.py",
+            "-m",
+            "nightly",
+        ),
+        processes=2,
+    ),
     Stage("checkers", ("tests/linear", "-m", "nightly"), {"histories": "histories"}, 2),
     Stage("properties", ("tests/props", "-m", "not slow"), processes=2),
     Stage(

@@ -8,6 +8,7 @@ import pytest
 
 from tests.release.gate import HEAD, PAGE, Gate
 from tests.release.stages import PREREQUISITES, Stage
+from tests.sim.stages import STAGES as NIGHTLY
 from tests.support.builds import ROOT
 from tests.support.pieces import note
 
@@ -86,6 +87,19 @@ def test_a_failure_is_not_retried_even_if_the_run_was_interrupted(root):
     (root / PAGE).write_text(HEAD)
     assert not Gate(root, stages).run()
     assert (root / "build/ran").read_text() == "a"
+
+
+def test_ci_runs_again_after_a_change_to_the_tests(root):
+    stages = [Stage("ci", "test ! -e tests")]
+    assert Gate(root, stages).run()
+    commit(root, "tests/x.py")
+    assert not Gate(root, stages).run()
+
+
+def test_every_nightly_test_belongs_to_a_stage():
+    selected = tuple(each for stage in NIGHTLY for each in stage.tests)
+    marked = [it for it in ROOT.glob("tests/**/test_*.py") if "mark.nightly" in it.read_text()]
+    assert [it for it in marked if not str(it.relative_to(ROOT)).startswith(selected)] == []
 
 
 def test_the_environment_cannot_shorten_a_stage(root, monkeypatch):
