@@ -190,8 +190,12 @@ class Disasters:
         world.reset_for_new_cluster()
 
         def inherit(machine: StateMachine) -> None:
-            world.event_log.inherit(ended.event_log, machine.revision)
-            canonical_history_of(world).inherit(ended.canon, machine.applied_index)
+            index, revision = machine.applied_index, machine.revision
+            survivor = cluster.processes[names[0]]
+            if survivor.config.force_new_cluster and (lost := ended.canon.first_lost(survivor)):
+                index, revision = lost - 1, ended.canon.outcomes[lost].before
+            world.event_log.inherit(ended.event_log, revision)
+            canonical_history_of(world).inherit(ended.canon, index)
             self._clients.revision, self._clients.compacted = machine.revision, 0
 
         world.inherit = inherit

@@ -184,6 +184,13 @@ def test_cluster_recovers_from_a_disaster(disaster: str) -> None:
     assert outcome.succeeded > 100
 
 
+@pytest.mark.slow
+@pytest.mark.sim
+def test_a_lagging_member_is_forced() -> None:
+    outcome = run_seed(29974618533, "disasters")
+    assert outcome.ok and outcome.faults["force"], str(outcome)
+
+
 def test_worlds_are_garbage_collected() -> None:
     """Code that stores a catalog error must detach it, or its traceback keeps the world alive."""
     for seed in (6, 7):

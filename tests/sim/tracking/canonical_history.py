@@ -167,6 +167,14 @@ class CanonicalHistory:
                     p, old.entry, result, old.before, old.changes, expected, observed=False
                 )
 
+    def first_lost(self, p: Process) -> int:
+        """Returns the first index at which the WAL of a forced member has another entry, or 0."""
+        scan = scan_log(p.disk.durable_view(), wal_directory(p), keep_after=0, settle=False)
+        for entry in scan.entries:
+            if (old := self.outcomes.get(entry.index)) and old.entry != entry:
+                return entry.index
+        return 0
+
     def shared_revision(self, other: CanonicalHistory) -> int:
         """Returns the revision after the last entry that both histories share."""
         revision = _FIRST_REVISION
