@@ -89,11 +89,23 @@ def plant_leak(role: str) -> None:
     MemberCore.tick = tick_and_leak
 
 
+def count_objects() -> int:
+    """Counts allocations, with CPython's own bounded tables in a fixed state.
+
+    Its free lists take hours to reach their 2,000 tuples of each size, and its attribute cache
+    retains up to 4,096 names. A collection would empty the former, but also hide leaked cycles.
+    """
+    for size in range(1, 21):
+        list(map(tuple, [[None] * size] * 2000))
+    sys._clear_type_cache()
+    return sys.getallocatedblocks()
+
+
 def report_objects(path: Path) -> None:
     while True:
-        path.with_suffix(".new").write_text(str(sys.getallocatedblocks()))
+        path.with_suffix(".new").write_text(str(count_objects()))
         path.with_suffix(".new").replace(path)
-        time.sleep(1)
+        time.sleep(4)
 
 
 if __name__ == "__main__":

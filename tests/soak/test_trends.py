@@ -1,10 +1,13 @@
 """The soak test's trend detection."""
 
+import subprocess
+import sys
 from xml.etree import ElementTree
 
 import pytest
 
 from tests.soak.trends import Tolerance, grows, plot
+from tests.support.builds import ROOT
 
 
 @pytest.mark.parametrize(
@@ -46,3 +49,16 @@ def test_restarted_member_is_compared_at_equal_ages(value_at, is_trend):
 def test_plot_has_one_line_per_source():
     image = ElementTree.fromstring(plot({"a < b": {"n1": [(0, 0), (1, 5)], "n2": [(0, 0)]}}))
     assert len(image.findall("{*}polyline")) == 2
+
+
+def test_freed_tuples_are_not_counted_but_retained_ones_are() -> None:
+    script = """
+from tests.soak.member import count_objects
+before = count_objects()
+for _ in range(1000):
+    tuple(each for each in "abc")  # is resized, and so lengthens a free list
+assert abs(count_objects() - before) < 50
+retained = [tuple("abc") for _ in range(1000)]
+assert count_objects() - before > 950
+"""
+    subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)
