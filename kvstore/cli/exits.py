@@ -166,7 +166,7 @@ def _describe_rpc_error(failure: Exception) -> tuple[str, int]:
     if hint is None and sys.stderr.isatty():
         hint = _TERMINAL_HINTS.get(failure.message)
     code = BAD_CONNECTION if isinstance(failure, LoginError) else ERROR
-    return failure.message + (f"\n  {hint}" if hint else ""), code
+    return _unwrapped(failure.message) + (f"\n  {hint}" if hint else ""), code
 
 
 def describe_error(failure: Exception, *, short: bool = False) -> str:
@@ -182,7 +182,15 @@ def _reason(message: str) -> str:
     for cause in ("Connection refused", "Name or service not known", "No route to host"):
         if cause.lower() in message.lower():
             return cause.lower()
-    return message.rpartition(": ")[2] or message
+    return _unwrapped(message).rpartition(": ")[2] or message
+
+
+def _unwrapped(message: str) -> str:
+    """Removes the context that newer versions of gRPC put around a transport error."""
+    for prefix in ("Stream removed (", "RST_STREAM ("):
+        if message.startswith(prefix):
+            message = message.removeprefix(prefix).removesuffix(")")
+    return message.partition(" (GOAWAY received;")[0]
 
 
 @contextmanager

@@ -346,3 +346,9 @@ def test_a_write_fails_over_from_dead_and_hung_endpoints(member: MemberThread) -
 @pytest.mark.parametrize("flag", ["--debug", "--dial-timeout=0", "--keepalive-time=1ms"])
 def test_other_settings_select_the_full_client(flag: str) -> None:
     assert "AssertionError" in run_direct("--endpoints=unix://none", flag, "get", "k").stderr
+
+
+def test_a_connection_lost_after_a_goaway_names_its_cause() -> None:
+    with scripted(UNKNOWN_OUTCOMES["GOAWAY after accepting"]) as server:
+        output = run_direct(f"--endpoints={server.address}", *PATIENT, "put", "k", "v")
+    assert f"lost the connection to {server.address} (Socket closed);" in output.stderr
