@@ -259,6 +259,8 @@ class RegistryService:
         keep alive.
         """
         before = entry.valid_instance
+        if before.silent and requested.check not in (None, before.check):
+            return False  # the renewal could revive the old results before these replace them
         same_ttl = before.ttl_s + before.grace_s == requested.ttl_s + requested.grace_s
         same_address = before.address == requested.address and before.ports == requested.ports
         same = same_ttl and same_address and token_of(requested) in ("", token_of(before))

@@ -179,6 +179,20 @@ def test_a_lapsed_consul_ttl_check_recovers(member: Member) -> None:
     assert status() == "passing"
 
 
+def test_a_lapsed_consul_service_registers_again(member: Member) -> None:
+    port = member.ports["listen-consul"]
+
+    def status() -> str:
+        return str(_http(port, "GET", "/v1/agent/checks")[1]["service:lapsed"]["Status"])
+
+    service = {"Name": "lapsed", "Check": {"TTL": "1s", "Status": "passing"}}
+    _wait_for(lambda: _http(port, "PUT", "/v1/agent/service/register", service)[0] == 200)
+    _raise_nospace(member.server)
+    _wait_for(lambda: status() == "critical")
+    assert _http(port, "PUT", "/v1/agent/service/register", service)[0] == 200
+    assert status() == "critical"
+
+
 @pytest.mark.slow
 def test_self_preservation_holds_instances(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:

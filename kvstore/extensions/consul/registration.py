@@ -84,6 +84,9 @@ class Registrar:
             if entry is not None and entry.owned:
                 checks = definitions_of(entry.valid_instance)
                 leases += entry.lease, *(self._keys.lease_of(node, each.id) for each in checks)
+                if entry.valid_instance.silent and heartbeat_check(entry.valid_instance, checks):
+                    # A renewal would make the expired check pass again.
+                    leases = [each for each in leases if each != entry.lease]
         if not leases:
             return nullcontext()
         principal = PRINCIPAL.get()

@@ -6,15 +6,18 @@ import asyncio
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import InstanceName
+from kvstore.registry.changes import WriteBatcher
 from tests.unit.extensions.consul.api import ConsulClient, serving
+from tests.unit.registry.cluster import lagging
 from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop, on_loop
 
 BODY = "Request decode failed"
 
@@ -165,6 +168,51 @@ async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
         for each in expired:
             await api.put(f"agent/check/pass/{each}")
         assert set((await api.statuses()).values()) == {"passing"}
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("service/register", {"Name": "one", "Check": {"TTL": "2s"}}),
+        ("check/register", {"Name": "c", "ID": "service:one", "ServiceID": "one", "TTL": "2s"}),
+        ("check/register", {"Name": "other", "ServiceID": "one", "TTL": "60s"}),
+    ],
+)
+@in_simulated_time
+async def test_a_slow_registration_does_not_revive_an_expired_check(tmp_path, path, body):
+    async with serving(tmp_path, "a", "b", "c") as cluster:
+        follower = await cluster.opened.world.follower()
+        api = cluster(follower.node.config.name)
+        await api.register("one", Check={"TTL": "2s", "Status": "passing"})
+        await asyncio.sleep(4)
+        async with lagging(follower):
+            await cluster((await cluster.opened.world.leader()).node.config.name).put("kv/a")
+            registration = asyncio.create_task(api.put(f"agent/{path}", body))
+            await asyncio.sleep(1)
+        await registration
+        assert (await api.statuses())["service:one"] == "critical"
+        await api.put("agent/check/pass/service:one")
+        assert (await api.statuses())["service:one"] == "passing"
+        await asyncio.sleep(3)
+        assert (await api.statuses())["service:one"] == "critical"
+
+
+@pytest.mark.patches
+@in_simulated_time
+async def test_a_slow_write_does_not_revive_an_expired_check(tmp_path):
+    async def slowly(batcher, item, submit=WriteBatcher.submit):
+        await asyncio.sleep(0.5)
+        return await submit(batcher, item)
+
+    async with serving(tmp_path) as api:
+        await api.register("one", Check={"TTL": "2s", "Status": "passing"})
+        await asyncio.sleep(4)
+        leases = (await api.opened.world.leader()).node.machine.leases
+        count = len(leases)
+        with patch.object(WriteBatcher, "submit", slowly):
+            await api.register("one", Check={"TTL": "2s"})
+        assert (await api.statuses())["service:one"] == "critical"
+        assert len(leases) == count
 
 
 @on_leaping_loop
