@@ -211,7 +211,7 @@ def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
 def test_unreachable_instances_leave_time_for_a_reachable_one(
     site: Site, library, noticed_by: str
 ) -> None:
-    backends, limit_s = [site.add() for _ in range(3)], within_s(0.3)
+    backends, limit_s = [site.add() for _ in range(3)], within_s(0.1)
     caller = site.in_order(library, timeout=limit_s if noticed_by == "transport" else None)
     timeout = aiohttp.ClientTimeout(total=limit_s) if noticed_by == "total" else None
     caller.send("GET", URL, headers={"Connection": "close"})
@@ -222,7 +222,7 @@ def test_unreachable_instances_leave_time_for_a_reachable_one(
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchronous: bool) -> None:
-    backends, limit_s = [site.add(), site.add()], within_s(0.3)
+    backends, limit_s = [site.add(), site.add()], within_s(0.1)
     handler = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
     threads = site.stack.enter_context(ThreadPoolExecutor(1))
     server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Echo": handler})])
