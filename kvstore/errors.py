@@ -121,11 +121,11 @@ LEASE_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: lease already exist
 LEASE_TTL_TOO_LARGE = _error(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 WATCH_CANCELED = _error(Code.CANCELLED, "etcdserver: watch canceled")
 TOO_MANY_REQUESTS = _error(Code.UNKNOWN, "etcdserver: too many requests")
+"""etcd declares this error as ResourceExhausted, but sends it to clients as Unknown."""
 REGISTRY_OVERLOADED = _error(
     Code.RESOURCE_EXHAUSTED,
     "registry: this member has too many requests in flight; try again later",
 )
-"""etcd declares this error as ResourceExhausted, but sends it to clients as Unknown."""
 
 # Membership.
 MEMBER_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: member ID already exist")
