@@ -139,7 +139,7 @@ def test_applications_keep_their_configuration_and_tokens(tmp_path: Path) -> Non
             lookup=lambda: healthy("cache"),
             key=lambda: get("kv/config/limit?raw") == (200, 5),
         )
-        until(lambda: traffic.works() and healthy("orders"), "the applications work", 180)
+        until(lambda: traffic.works() and all(map(healthy, SERVICES)), "the applications work", 180)
         before = list(map(healthy, SERVICES))
 
         root = enable_authentication(members.cluster)
