@@ -19,6 +19,7 @@ from tests.sim.params import (
     DISASTERS,
     EDGE_KINDS,
     FAULT_KINDS,
+    MEMBERSHIP_KINDS,
     SHORT_DISKS,
     STALL_KINDS,
 )
@@ -39,6 +40,7 @@ _MIN_SUCCESSFUL_OPERATIONS: Final = {
     "throttled": 8,
     "growth": 8,
     "learners": 8,
+    "membership": 8,
     "zookeeper": 8,
     "znodes": 8,
 }
@@ -112,6 +114,7 @@ _EXPECTED: Final = {
     "throttled": ("slow syncs", "transfer leader"),
     "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),
     "learners": ("relaying learner throttled",),
+    "membership": (*MEMBERSHIP_KINDS, "learner forsaken", "change sent to a new leader"),
     "zookeeper": tuple(f"zookeeper: {what}" for what in COVERAGE),
     "znodes": tuple(f"zookeeper: {what}" for what in (*COVERAGE, *SUBTREE_COVERAGE)),
 }

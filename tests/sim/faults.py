@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Container
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.base.faults import POINTS
+from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from raft.types import Role
@@ -545,6 +547,33 @@ class Faults:
                 peerURLs=[url_of(self.cluster.new_name())], isLearner=rng.chance(1, 2) or alone
             )
             self._send_request(rng.pick(serving), _MEMBER_ADD, request.SerializeToString())
+        return True
+
+    def _early_change(self, rng: Prng) -> bool:
+        """Transfers leadership, and has the successor propose a change before its first commit.
+
+        A client's request starts with a linearizable read, so it rarely gets there in time.
+        """
+        leader = self.cluster.leader()
+        if leader is None or not self._transfer_leader(rng):
+            return False
+        deadline_ns = self._world.now_ns + self._world.election_ns
+
+        async def update(process: Process) -> None:
+            with suppress(EtcdError):
+                await process.node.member_update(process.member_id, (url_of(process.name),))
+
+        def await_successor() -> None:
+            successor = self.cluster.leader()
+            if self.stopped or self._world.now_ns > deadline_ns:
+                return
+            if successor is None or successor is leader or not successor.serving:
+                self._world.after(MS, await_successor)
+                return
+            self._world.fire("change sent to a new leader")
+            successor.loop.call_soon(lambda: successor.loop.create_task(update(successor)))
+
+        await_successor()
         return True
 
     def _lost_promotion(self, rng: Prng) -> bool:

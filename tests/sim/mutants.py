@@ -116,7 +116,8 @@ for _number, _title, _build in (
     ("M12", "a learner rejects vote requests", traces.learner_ignores_vote_requests),
     ("M20", "accepts append replies from any term", traces.counts_acknowledgements_of_any_term),
 ):
-    _mutant(_number, _title)(_build)
+    _profile = "membership" if _number in ("M3", "M4", "M5", "M12") else "long"
+    _mutant(_number, _title, _profile)(_build)
 
 
 @_mutant("M8", "the term is written after the entries", "short")

@@ -45,6 +45,7 @@ _MIX = {
     "throttled": 1,
     "growth": 1,
     "learners": 1,
+    "membership": 1,
     "zookeeper": 1,
     "znodes": 1,
 }
@@ -59,6 +60,7 @@ _FULL_RUN_SEEDS = {
     "throttled": 30,
     "growth": 30,
     "learners": 30,
+    "membership": 30,
     "zookeeper": 60,
     "znodes": 60,
 }

@@ -24,6 +24,7 @@ __all__ = (
     "EDGE_KINDS",
     "ENOUGH_FREE_BYTES",
     "FAULT_KINDS",
+    "MEMBERSHIP_KINDS",
     "MIN_FREE_BYTES",
     "PROFILES",
     "SHORT_DISKS",
@@ -44,6 +45,7 @@ PROFILES: Final = {
     "throttled": 4_000,
     "growth": 4_000,
     "learners": 3_000,
+    "membership": 3_000,
     "zookeeper": 3_000,
     "znodes": 3_000,
     "canary": 2_000,
@@ -95,6 +97,13 @@ EDGE_KINDS: Final = {
 """Gray failures and badly timed faults, used only in the `edges` profile."""
 STALL_KINDS: Final = {"leader stall": 1.5, "slow defragment": 1.5}
 """Faults that delay renewals and backups, in the profile `stalls`."""
+MEMBERSHIP_KINDS: Final = {
+    "membership": 2.0,
+    "two changes": 0.5,
+    "lost promotion": 2.0,
+    "early change": 2.0,
+}
+"""Membership changes that race with elections, in the profile `membership`."""
 SHORT_DISKS: Final = "short disks"
 """An additional fault kind that only some seeds enable."""
 MIN_FREE_BYTES: Final = 256 * 1024
@@ -483,6 +492,14 @@ def _learners(params: Params, rng: Prng) -> None:
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
 
 
+def _membership(params: Params, rng: Prng) -> None:
+    _recoverable(params)
+    params.nodes, params.heartbeat_ms = rng.pick((1, 3, 3)), rng.pick((50, 100))
+    params.network = NetworkParams(delay_ns=params.network.delay_ns)
+    params.rates |= MEMBERSHIP_KINDS
+    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
+
+
 def _zookeeper(params: Params, rng: Prng) -> None:
     params.zookeeper_clients = rng.between(3, 6)
     params.zookeeper_think_ns = rng.pick((200, 600)) * MS
@@ -511,6 +528,7 @@ _VARIANTS: Final = {
     "throttled": _throttled,
     "growth": _growth,
     "learners": _learners,
+    "membership": _membership,
     "zookeeper": _zookeeper,
     "znodes": _znodes,
 }

@@ -20,16 +20,16 @@ from tests.sim.pool import Job, run_jobs
 KNOWN: dict[str, int] = {
     "M1": 7,
     "M2": 3,
-    "M3": 22,
-    "M4": 43,
-    "M5": 14,
+    "M3": 1,
+    "M4": 12,
+    "M5": 1,
     "M6": 6,
     "M7": 1,
     "M8": 1,
     "M9": 4,
     "M10": 18,
     "M11": 1,
-    "M12": 11,
+    "M12": 1,
     "M13": 9,
     "M14": 3,
     "M15": 11,
@@ -45,7 +45,7 @@ KNOWN: dict[str, int] = {
     "M25": 14,
     "M26": 11,
     "M27": 5,
-    "M28": 4,
+    "M28": 15,
     "M29": 3,
     "M30": 373,
     "M31": 50,
@@ -60,8 +60,8 @@ KNOWN: dict[str, int] = {
     "M40": 1,
     "M41": 1,
     "M42": 3,
-    "M43": 12,
-    "M44": 4,
+    "M43": 3,
+    "M44": 25,
     "M45": 1,
     "M46": 2,
     "M47": 23,
@@ -95,7 +95,7 @@ QUICK = {
 """The sample of mutants that runs on every change. The others run nightly."""
 
 NEARBY = 30
-"""The number of seeds to try when a known seed passes: twice what the hardest mutant needs."""
+"""The number of seeds to try when a known seed passes."""
 
 FIRST = int(os.environ.get("KVSTORE_HUNT_FIRST", "1"))
 SEEDS_MAX = int(os.environ.get("KVSTORE_HUNT_SEEDS", "50"))
@@ -152,13 +152,6 @@ def test_known_bugs_are_still_caught() -> None:
     catch(sorted(QUICK))
 
 
-@pytest.mark.nightly
-@pytest.mark.sim
-@pytest.mark.timeout(600)
-def test_remaining_bugs_are_still_caught() -> None:
-    catch(sorted(KNOWN.keys() - QUICK))
-
-
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(0)
@@ -167,3 +160,10 @@ def test_every_mutant_is_detected_without_a_known_seed(number: str) -> None:
     tries = hunt(number, SEEDS_MAX)
     assert tries is not None, f"not detected within {SEEDS_MAX} seeds"
     counts.record("mutants", **{number: tries})
+
+
+@pytest.mark.nightly
+@pytest.mark.sim
+@pytest.mark.timeout(600)
+def test_remaining_bugs_are_still_caught() -> None:
+    catch(sorted(KNOWN.keys() - QUICK))
