@@ -145,6 +145,9 @@ def normalize(value: Any) -> Any:
             name: "…" if name in unlike and not isinstance(inner, dict) else normalize(inner)
             for name, inner in value.items()
         }
+    if value == "stream terminated by RST_STREAM with error code: CANCEL":
+        # etcd's gateway and its gRPC server both enforce a deadline, and either may be first.
+        return "context deadline exceeded"
     return [normalize(each) for each in value] if isinstance(value, list) else value
 
 
