@@ -118,6 +118,7 @@ def test_spring_boot(settings, kill, tmp_path: Path) -> None:
 
         payment.process.send_signal(signal.SIGTERM)
         payment.process.wait(30)
+        client.get("any")  # the member catches up, which a history request does not wait for
         events = [past.event.event for past in client.registry.history("payment").events]
-        assert events[-1] == "deregistered"
+        assert events[-1] == "deregistered", payment.log.read_text()[-8000:]
         until(lambda: not orders.request("/ask/payment"), "orders sees the deregistration")
