@@ -77,6 +77,14 @@ def reason_of(record: JournalRecord) -> Reason:
     return WRITTEN_BY_CLIENT
 
 
+def renewal_would_misreport(instance: Instance | None, status: Status) -> bool:
+    """Returns whether a request must store `status` before it renews the instance's lease.
+
+    A renewal restores an expired instance's old status, which could attract traffic meanwhile.
+    """
+    return instance is not None and instance.silent and status not in (instance.reported, Status.UP)
+
+
 def after_report(instance: Instance, status: Status, text: str, now_ms: int) -> Instance:
     """Applies a status reported by the instance."""
     if instance.reported is status:

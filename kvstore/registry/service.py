@@ -50,6 +50,7 @@ from kvstore.registry.lifecycle import (
     after_report,
     after_result,
     deregistered,
+    renewal_would_misreport,
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
@@ -149,7 +150,8 @@ class RegistryService:
         attempt = partial(self._try_to_register, requested, owner, caught_up, only_at)
         if only_at is not None:
             return await attempt()
-        if self.catalog.entry(name) is None:
+        entry = self.catalog.entry(name)
+        if entry is None or renewal_would_misreport(entry.instance, requested.reported):
             return await self.writes.run((key,), attempt)
         # The client sends no heartbeat while it waits for the response.
         with self.keeping_alive((), (name,), PRINCIPAL.get()):
@@ -261,6 +263,8 @@ class RegistryService:
         before = entry.valid_instance
         if before.silent and requested.check not in (None, before.check):
             return False  # the renewal could revive the old results before these replace them
+        if renewal_would_misreport(before, requested.reported):
+            return False
         same_ttl = before.ttl_s + before.grace_s == requested.ttl_s + requested.grace_s
         same_address = before.address == requested.address and before.ports == requested.ports
         same = same_ttl and same_address and token_of(requested) in ("", token_of(before))
@@ -386,6 +390,15 @@ class RegistryService:
                 raise superseded(instance)
             return change(instance, now_ms)
 
+        entry = self.catalog.entry(name) if is_heartbeat else None
+        before = entry.instance if entry is not None else None
+        if before is not None and before.silent:
+            status = change(before, self.node.wall_ms()).reported
+            if renewal_would_misreport(before, status):
+                written = await self._writer.change_one(name, change_own, caught_up=caught_up)
+                if written.owned:
+                    await self._renew(name)
+                return written
         # The client sends no further heartbeat while it waits for this response.
         with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
             if is_heartbeat and (await self._writer.instance(name)).owned:

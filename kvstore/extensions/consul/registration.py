@@ -678,7 +678,12 @@ class Registrar:
         part of a registration, which has caught up."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
         attempt = partial(self._update_check, node, check_id, status, output, store_output)
-        with self.keeping_alive(node, (), (check_id,)):
+        # A renewal would make an expired check pass again until the update is stored.
+        would_revive = status != "passing" and any(
+            each.valid_instance.silent and each.lease in self._leases_of(node, check_id)
+            for each in self._view.check_owners(node, check_id)
+        )
+        with self.keeping_alive(node, (), () if would_revive else (check_id,)):
             if not store_output:
                 await self.catch_up()
             keys = (_id_key("check", node, check_id),)

@@ -21,7 +21,7 @@ from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.instances import Instance, Reason, Status, check
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry.authorization import PRINCIPAL, note_instance, permit_key
-from kvstore.registry.lifecycle import after_override, after_report
+from kvstore.registry.lifecycle import after_override, after_report, renewal_would_misreport
 
 
 class WriteEndpoints:
@@ -52,7 +52,8 @@ class WriteEndpoints:
                 requested, portless=True, caught_up=True, only_at=revision
             )
 
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+        names = () if renewal_would_misreport(self._stored(name), requested.reported) else (name,)
+        with self._registry.keeping_alive((), names, PRINCIPAL.get()):
             await self._registry.catch_up()
             permit_key(self._node, instance_key(name))
             await self._registry.writes.run((instance_key(name),), attempt)

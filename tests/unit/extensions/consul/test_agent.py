@@ -13,7 +13,7 @@ from kvstore.model.checks.target_policy import network
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import InstanceName
-from kvstore.registry.changes import WriteBatcher
+from kvstore.registry.changes import WriteBatcher, Writer
 from tests.unit.extensions.consul.api import ConsulClient, serving
 from tests.unit.registry.cluster import lagging
 from tests.unit.store.node.nodes import until
@@ -213,6 +213,41 @@ async def test_a_slow_write_does_not_revive_an_expired_check(tmp_path):
             await api.register("one", Check={"TTL": "2s"})
         assert (await api.statuses())["service:one"] == "critical"
         assert len(leases) == count
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("request_", ["fail", "warn", "register", "report"])
+@in_simulated_time
+async def test_an_expired_instance_never_passes_while_it_reports_a_problem(tmp_path, request_):
+    writer = WriteBatcher if request_ == "register" else Writer
+
+    async def slowly(*arguments, submit=writer.submit):
+        await asyncio.sleep(0.5)
+        return await submit(*arguments)
+
+    async with serving(tmp_path) as api:
+        registry = (await api.opened.world.leader()).service
+        instance = Instance("default", "one", "one", "10.0.0.1", {"http": 80}, ttl_s=2, grace_s=60)
+        native = {
+            "register": lambda: registry.register(instance._replace(reported=Status.DEGRADED)),
+            "report": lambda: registry.report(instance.name, Status.DEGRADED),
+        }.get(request_)
+        if native:
+            await registry.register(instance)
+        else:
+            await api.register("one", Check={"TTL": "2s", "Status": "passing"})
+        await asyncio.sleep(4)
+        seen = []
+        registry.catalog.subscribe(
+            lambda deltas: seen.extend(each.after.instance.status for each in deltas)
+        )
+        with patch.object(writer, "submit", slowly):
+            await (native() if native else api.put(f"agent/check/{request_}/service:one"))
+        await asyncio.sleep(1.5)
+        assert Status.UP not in seen
+        assert seen[-1] is (Status.DOWN if request_ == "fail" else Status.DEGRADED)
+        await asyncio.sleep(2)
+        assert seen[-1] is Status.DOWN
 
 
 @on_leaping_loop

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.unit.extensions.eureka.eureka import eureka, record
 from tests.unit.registry.cluster import lagging
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 
 @on_leaping_loop
@@ -58,3 +58,26 @@ async def test_the_newest_of_overlapping_registrations_wins(tmp_path: Path) -> N
             assert {each.status for each in responses} == {204}
             await client.frontends.world.registries["a"].catalog.catch_up()
             assert (await client.instance(f"PAY/{host}"))["lastDirtyTimestamp"] == "900"
+
+
+@in_simulated_time
+async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_path):
+    async with eureka(tmp_path, "a", "b", "c") as client:
+        world = client.frontends.world
+        leader, follower = await world.leader(), await world.follower()
+        ahead, behind = leader.node.config.name, follower.node.config.name
+        lease = {"durationInSecs": 10, "renewalIntervalInSecs": 5}
+        await client.post(record(host="one", leaseInfo=lease), member=ahead)
+        await asyncio.sleep(11)
+        seen = []
+        async with lagging(follower):
+            await client.post(record(host="other"), member=ahead)
+            leader.catalog.subscribe(
+                lambda deltas: seen.extend(each.after.instance.status.value for each in deltas)
+            )
+            again = record(host="one", leaseInfo=lease, status="STARTING")
+            registration = asyncio.create_task(client.post(again, member=behind))
+            await asyncio.sleep(1)
+        assert (await registration).status == 204
+        await asyncio.sleep(6)  # past the old grace period
+        assert seen == ["STARTING"]
