@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import socket
 import threading
@@ -205,6 +206,15 @@ def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
     assert len(failures) == 2
 
 
+@pytest.fixture
+def no_gc_pauses():
+    """Keeps the collection of earlier tests' garbage from using up a short deadline."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_gc_pauses")
 @pytest.mark.parametrize(
     ("library", "noticed_by"), [*((each, "transport") for each in LIBRARIES), (Aiohttp, "total")]
 )
@@ -221,6 +231,7 @@ def test_unreachable_instances_leave_time_for_a_reachable_one(
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.usefixtures("no_gc_pauses")
 def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchronous: bool) -> None:
     backends, limit_s = [site.add(), site.add()], within_s(0.1)
     handler = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
