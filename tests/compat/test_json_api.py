@@ -145,9 +145,6 @@ def normalize(value: Any) -> Any:
             name: "…" if name in unlike and not isinstance(inner, dict) else normalize(inner)
             for name, inner in value.items()
         }
-    if value == "stream terminated by RST_STREAM with error code: CANCEL":
-        # etcd's gateway and its gRPC server both enforce a deadline, and either may be first.
-        return "context deadline exceeded"
     return [normalize(each) for each in value] if isinstance(value, list) else value
 
 
@@ -185,6 +182,11 @@ def test_json_responses_match_etcd(tmp_path: Path) -> None:
     # Debian's etcd is older than 3.6 and uses a different error format.
     etcd = cached_go_build("etcd", "go.etcd.io/etcd/server/v3")
     theirs = run_requests((etcd,), tmp_path / "etcd")
+    # etcd's gateway and its gRPC server both enforce a deadline, and either may be first.
+    reset = "stream terminated by RST_STREAM with error code: CANCEL"
+    for response in theirs:
+        if response.get("objects") == [{"error": {"code": 4, "message": reset}}]:
+            response["objects"] = [{"error": {"code": 4, "message": "context deadline exceeded"}}]
     ours = run_requests(KVSTORE, tmp_path / "ours")
     unlike = [
         (
