@@ -81,6 +81,7 @@ async def publishing(
             finally:
                 for task in tasks:
                     task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
                 await api.close()
 
 
@@ -261,6 +262,7 @@ async def test_registry_that_is_empty_at_startup_deletes_nothing(
             finally:
                 for task in tasks:
                     task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
                 await api.close()
 
 
