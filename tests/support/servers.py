@@ -37,21 +37,24 @@ _taken = itertools.count(random.randrange(len(_PORTS)))
 
 
 @functools.cache
-def _own_ports() -> tuple[Sequence[int], socket.socket | None]:
+def _own_ports() -> tuple[Sequence[int], socket.socket]:
     """Reserves a port range for this process by binding its first port as a lock.
 
     Test runs execute in parallel, and any of them could take a port before its server binds it.
     """
     size = len(_PORTS) // _PORT_RANGES
-    for first in range(0, size * _PORT_RANGES, size):
-        lock = socket.socket()
-        try:
-            lock.bind(("127.0.0.1", _PORTS[first]))
-        except OSError:
-            lock.close()
-            continue
-        return _PORTS[first + 1 : first + size], lock
-    return _PORTS, None
+    deadline = time.monotonic() + 30
+    while time.monotonic() < deadline:
+        for first in range(0, size * _PORT_RANGES, size):
+            lock = socket.socket()
+            try:
+                lock.bind(("127.0.0.1", _PORTS[first]))
+            except OSError:
+                lock.close()
+                continue
+            return _PORTS[first + 1 : first + size], lock
+        time.sleep(0.1)
+    raise RuntimeError(f"all {_PORT_RANGES} port ranges are in use; run fewer tests in parallel")
 
 
 os.register_at_fork(after_in_child=_own_ports.cache_clear)
