@@ -59,6 +59,9 @@ def test_commands_give_the_same_results(member: MemberThread) -> None:
 @pytest.mark.parametrize("command", ["put a b", "get a", "del a", "service get payment"])
 def test_commands_import_nothing_slow(member: MemberThread, command: str) -> None:
     code = (
+        # The C extension of protobuf 7.37 imports the pure Python runtime for any schema.
+        "from google._upb._message import DescriptorPool\n"
+        "DescriptorPool().AddSerializedFile(b'')\n"
         "import atexit, sys, click, socket; before = set(sys.modules)\n"
         "atexit.register(lambda: print(*set(sys.modules) - before, file=sys.stderr))\n"
         "from kvstore.cli.main import main; main()"
