@@ -210,7 +210,14 @@ class Process:
         self.loop.call_soon(self._begin, self.node)
 
     def _begin(self, node: Node) -> None:
-        self.loop.create_task(self._live(node))
+        async def live() -> None:
+            try:
+                await self._live(node)
+            except Exception as error:
+                # asyncio would report it only once the loop has released the task.
+                self._failed("starting or serving", error)
+
+        self.loop.create_task(live())
 
     async def _live(self, node: Node) -> None:
         """Mirrors the daemon: starts the node, serves until it must stop, then shuts it down."""

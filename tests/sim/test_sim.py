@@ -191,6 +191,12 @@ def test_a_lagging_member_is_forced() -> None:
     assert outcome.ok and outcome.faults["force"], str(outcome)
 
 
+def test_an_exception_during_a_start_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.sim.process.build_api", lambda *_: 1 / 0)
+    outcome = run_seed(6, "short", until_tick=400)
+    assert not outcome.ok and "ZeroDivisionError" in str(outcome)
+
+
 def test_worlds_are_garbage_collected() -> None:
     """Code that stores a catalog error must detach it, or its traceback keeps the world alive."""
     for seed in (6, 7):
