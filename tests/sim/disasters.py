@@ -26,6 +26,7 @@ from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registers import Registers
 from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.internals import durable_log
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Disasters",)
@@ -53,6 +54,8 @@ class Disasters:
         self._clients = clients
         self.ended: EndedCluster | None = None
         self._backup = b""
+        self._committed = 0
+        """The commit index on the survivor's disk before it was forced."""
         at_ns = cluster.params.safety_ns // 4
         self._world.at(at_ns, self._save)
         at_ns += self._rng.between(500, 10_000) * MS
@@ -149,6 +152,7 @@ class Disasters:
         names = [cluster.network.at_url[m.peer_urls[0]].name for m in cluster.members().values()]
         lost = [name for name in names if name != survivor.name]
         repaired = self._rng.pick(lost) if len(lost) > 1 and self._rng.chance(1, 2) else ""
+        self._committed = durable_log(survivor)[0].hard_state.commit
         self._end([survivor.name], repaired)
         survivor.config = replace(survivor.config, force_new_cluster=True)
         self._world.log(f"{survivor.name} goes on alone")
@@ -192,7 +196,9 @@ class Disasters:
         def inherit(machine: StateMachine) -> None:
             index, revision = machine.applied_index, machine.revision
             survivor = cluster.processes[names[0]]
-            if survivor.config.force_new_cluster and (lost := ended.canon.first_lost(survivor)):
+            if survivor.config.force_new_cluster and (
+                lost := ended.canon.first_lost(survivor, self._committed)
+            ):
                 index, revision = lost - 1, ended.canon.outcomes[lost].before
             world.event_log.inherit(ended.event_log, revision)
             canonical_history_of(world).inherit(ended.canon, index)

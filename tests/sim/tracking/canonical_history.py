@@ -167,11 +167,15 @@ class CanonicalHistory:
                     p, old.entry, result, old.before, old.changes, expected, observed=False
                 )
 
-    def first_lost(self, p: Process) -> int:
-        """Returns the first index at which the WAL of a forced member has another entry, or 0."""
+    def first_lost(self, p: Process, committed: int) -> int:
+        """Returns the first index at which the WAL of a forced member has another entry, or 0.
+
+        `committed` is the commit index that the member had stored before it was forced.
+        """
         scan = scan_log(p.disk.durable_view(), wal_directory(p), keep_after=0, settle=False)
         for entry in scan.entries:
             if (old := self.outcomes.get(entry.index)) and old.entry != entry:
+                assert entry.index > committed, f"{p.name} overwrote committed entry {entry.index}"
                 return entry.index
         return 0
 
