@@ -127,6 +127,8 @@ class ExpiryManager:
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
         """Handles lease renewals, ignoring leases that do not belong to instances."""
+        if extending := self._node.renewals.extending:
+            leases = [each for each in leases if not (each in extending and self._defer(each, now))]
         for lease in self._liveness.renewed(leases, now):
             self._todo[lease] = None
             self._overdue.pop(lease, None)
@@ -136,6 +138,18 @@ class ExpiryManager:
             self._apply_decision(
                 service, tracked.self_preservation.discard((lease,), tracked.total)
             )
+
+    def _defer(self, lease: int, now: float) -> bool:
+        """Postpones the removal of an instance that is stored as silent, or else returns False.
+
+        The instance recovers with the write of the request that extends its lease.
+        """
+        entry = self._entry(lease)
+        if entry is None or entry.instance is None or not entry.instance.silent:
+            return False
+        self._liveness.postpone(lease, now)
+        self._overdue.pop(lease, None)
+        return True
 
     def holds_lease(self, lease: int) -> bool:
         """Returns whether this manager, rather than the lessor, is responsible for expiring the

@@ -165,11 +165,6 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
     if new_lease:
         # A successor needs its own token and lease, or its predecessor would deregister it.
         changed = token_of(after) not in ("", token_of(before))
-        # An expired instance gets a new lease with its new status or check results.
-        changed |= before.silent and (after.reported, after.check) != (
-            before.reported,
-            before.check,
-        )
         after = with_token(after, token_of(before))._replace(lease=before.lease)
     else:
         changed = _health(before) != _health(after)

@@ -13,12 +13,12 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvstore.errors import EtcdError
+from kvstore.errors import Code, EtcdError
 from kvstore.model.names import InstanceName
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
-from kvstore.store.node.callbacks import Done
+from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.users import MEMBER, Principal
 
 if TYPE_CHECKING:
@@ -90,10 +90,33 @@ class Heartbeats:
         task.add_done_callback(lambda done: self._catching_up.pop(done, None))
 
     def pending(
-        self, leases: Sequence[int], names: Sequence[InstanceName], principal: Principal | None
+        self,
+        leases: Sequence[int],
+        names: Sequence[InstanceName],
+        principal: Principal | None,
+        revives: bool = True,
     ) -> AbstractContextManager[None]:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
-        return self._node.renewals.keeping_alive([*leases, *map(self._lease_of, names)], principal)
+        leases = [*leases, *map(self._lease_of, names)]
+        return self._node.renewals.keeping_alive(leases, principal, revives)
+
+    async def renew(self, name: InstanceName, permitted: bool, revives: bool) -> bool:
+        """Renews an instance's lease, and returns False if it has none.
+
+        Unless `revives`, an instance that has missed its heartbeat stays DOWN until it is written.
+        """
+        if not revives:
+            renewals, principal = self._node.renewals, MEMBER if permitted else None
+            try:
+                if await renewals.extend(self._lease_of(name), principal):
+                    return True
+                await self._catalog.catch_up()
+                return await renewals.extend(self._lease_of(name), principal)
+            except EtcdError as error:
+                if error.code is not Code.UNIMPLEMENTED:  # an older leader can only renew
+                    raise not_written(error) from None
+        ttls: list[int] = await awaited(lambda done: self.process((), (name,), done, permitted))
+        return ttls[0] > 0
 
     def _lease_of(self, name: InstanceName) -> int:
         """Returns the lease that the registry granted to an instance, or 0."""

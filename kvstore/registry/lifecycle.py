@@ -77,20 +77,20 @@ def reason_of(record: JournalRecord) -> Reason:
     return WRITTEN_BY_CLIENT
 
 
-def renewal_would_misreport(instance: Instance | None, status: Status) -> bool:
-    """Returns whether a request must store `status` before it renews the instance's lease.
-
-    A renewal restores an expired instance's old status, which could attract traffic meanwhile.
-    """
-    return instance is not None and instance.silent and status not in (instance.reported, Status.UP)
-
-
 def after_report(instance: Instance, status: Status, text: str, now_ms: int) -> Instance:
     """Applies a status reported by the instance."""
     if instance.reported is status:
         return instance
     code = "drained" if status is Status.DRAINING else "updated"
     return instance.changed(Reason(code, text), now_ms, reported=status)
+
+
+def after_late_report(instance: Instance, status: Status, text: str, now_ms: int) -> Instance:
+    """Applies both the status and the heartbeat of an instance that had missed one."""
+    if status in (instance.reported, Status.DEGRADED):
+        reason = Reason("recovered", text or "heartbeats resumed")
+        return instance.changed(reason, now_ms, reported=status, silent=False)
+    return after_report(instance._replace(silent=False), status, text, now_ms)
 
 
 def after_check(

@@ -137,6 +137,13 @@ class Liveness:
                 self._push(state, state.deadline(self._margin_s))
         return recovered
 
+    def postpone(self, lease: int, now: float) -> None:
+        """Moves a lease's deadlines as a heartbeat would, but does not let it recover."""
+        state = self._states.get(lease)
+        if state is not None:
+            state.last = now
+            state.remove_at = now + state.ttl_s + state.grace_s
+
     def hold(self, leases: Iterable[int]) -> None:
         """Suspends the removal of leases that have missed their heartbeats."""
         for lease in leases:

@@ -46,11 +46,11 @@ from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
 from kvstore.registry.lifecycle import (
+    after_late_report,
     after_override,
     after_report,
     after_result,
     deregistered,
-    renewal_would_misreport,
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
@@ -150,11 +150,10 @@ class RegistryService:
         attempt = partial(self._try_to_register, requested, owner, caught_up, only_at)
         if only_at is not None:
             return await attempt()
-        entry = self.catalog.entry(name)
-        if entry is None or renewal_would_misreport(entry.instance, requested.reported):
+        if self.catalog.entry(name) is None:
             return await self.writes.run((key,), attempt)
         # The client sends no heartbeat while it waits for the response.
-        with self.keeping_alive((), (name,), PRINCIPAL.get()):
+        with self.keeping_alive((), (name,), PRINCIPAL.get(), requested.reported is Status.UP):
             return await self.writes.run((key,), attempt)
 
     async def _require_checkers(self, checks: Sequence[Check]) -> None:
@@ -223,7 +222,9 @@ class RegistryService:
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            if caught_up or await self._writer.is_current(entry):
+            # Only a registration as UP revives an instance that has expired since the catch-up.
+            is_final = caught_up and (requested.reported is Status.UP or not requested.lease)
+            if is_final or await self._writer.is_current(entry):
                 return RegisterResult(entry, created=False)
             raise ConflictError
         value = encode(after)
@@ -261,29 +262,32 @@ class RegistryService:
         keep alive.
         """
         before = entry.valid_instance
-        if before.silent and requested.check not in (None, before.check):
-            return False  # the renewal could revive the old results before these replace them
-        if renewal_would_misreport(before, requested.reported):
-            return False
         same_ttl = before.ttl_s + before.grace_s == requested.ttl_s + requested.grace_s
         same_address = before.address == requested.address and before.ports == requested.ports
         same = same_ttl and same_address and token_of(requested) in ("", token_of(before))
-        return entry.owned and same and (await self._renew(entry.name)) > 0
+        revives = requested.reported is Status.UP
+        return entry.owned and same and await self._renew(entry.name, revives)
 
-    async def _renew(self, name: InstanceName) -> int:
+    async def _renew(self, name: InstanceName, revives: bool) -> bool:
         permitted = self.node.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
             await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
-        (ttl,) = await self.heartbeat_async((), (name,), permitted)
-        return ttl
+        return await self._heartbeats.renew(name, permitted, revives)
 
     def keeping_alive(
-        self, leases: Sequence[int], names: Sequence[InstanceName], principal: Principal | None
+        self,
+        leases: Sequence[int],
+        names: Sequence[InstanceName],
+        principal: Principal | None,
+        revives: bool = True,
     ) -> AbstractContextManager[None]:
-        """Keeps these instances alive while their heartbeat waits for this member to catch up."""
-        return self._heartbeats.pending(leases, names, principal)
+        """Keeps these instances alive while their heartbeat waits for this member to catch up.
+
+        `revives` is as in `update`.
+        """
+        return self._heartbeats.pending(leases, names, principal, revives)
 
     async def heartbeat_async(
         self,
@@ -359,12 +363,14 @@ class RegistryService:
     ) -> CatalogEntry:
         """Sets the status that the instance reports. This also counts as a heartbeat."""
         text = _reason(text)
-        return await self.update(
-            name,
-            lambda instance, now_ms: after_report(instance, status, text, now_ms),
-            is_heartbeat=True,
-            owner=owner,
-        )
+        revives = status is Status.UP
+
+        def change(instance: Instance, now_ms: int) -> Instance:
+            if instance.silent and not revives:
+                return after_late_report(instance, status, text, now_ms)
+            return after_report(instance, status, text, now_ms)
+
+        return await self.update(name, change, is_heartbeat=True, owner=owner, revives=revives)
 
     async def update(
         self,
@@ -374,9 +380,13 @@ class RegistryService:
         is_heartbeat: bool = False,
         owner: Owner | None = None,
         caught_up: bool = False,
+        revives: bool = True,
     ) -> CatalogEntry:
         """Applies an arbitrary change for a front end. With `is_heartbeat`, it also counts as a
         heartbeat. `caught_up` is as in `register`.
+
+        A change to a status other than UP passes `revives=False` and clears `silent` itself, so
+        that an instance that has missed its heartbeat does not get its old status back first.
 
         With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
         """
@@ -390,19 +400,11 @@ class RegistryService:
                 raise superseded(instance)
             return change(instance, now_ms)
 
-        entry = self.catalog.entry(name) if is_heartbeat else None
-        before = entry.instance if entry is not None else None
-        if before is not None and before.silent:
-            status = change(before, self.node.wall_ms()).reported
-            if renewal_would_misreport(before, status):
-                written = await self._writer.change_one(name, change_own, caught_up=caught_up)
-                if written.owned:
-                    await self._renew(name)
-                return written
         # The client sends no further heartbeat while it waits for this response.
-        with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get()):
+        with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get(), revives):
             if is_heartbeat and (await self._writer.instance(name)).owned:
-                await self._renew(name)
+                await self._renew(name, revives)
+                caught_up &= revives  # the leader may have marked it silent since
             return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(

@@ -74,19 +74,23 @@ class Registrar:
         self.authorizer = Authorizer(context)
 
     def keeping_alive(
-        self, node: str, service_ids: Collection[str], check_ids: Collection[str] = ()
+        self,
+        node: str,
+        service_ids: Collection[str],
+        check_ids: Collection[str] = (),
+        revives: bool = False,
     ) -> AbstractContextManager[None]:
         """Keeps alive, during a request, the TTL checks that it will restart: those named, and all
-        of these services. The client sends no further heartbeat until it has the response."""
+        of these services. The client sends no further heartbeat until it has the response.
+
+        With `revives`, an expired check gets its old status back meanwhile.
+        """
         leases = [lease for each in check_ids for lease in self._leases_of(node, each)]
         for service_id in service_ids:
             entry = self._view.find(node, service_id)
             if entry is not None and entry.owned:
                 checks = definitions_of(entry.valid_instance)
                 leases += entry.lease, *(self._keys.lease_of(node, each.id) for each in checks)
-                if entry.valid_instance.silent and heartbeat_check(entry.valid_instance, checks):
-                    # A renewal would make the expired check pass again.
-                    leases = [each for each in leases if each != entry.lease]
         if not leases:
             return nullcontext()
         principal = PRINCIPAL.get()
@@ -101,7 +105,7 @@ class Registrar:
             for owner in owners:
                 context.run(self.require_write, owner)
             principal = context[PRINCIPAL]
-        return self._registry.keeping_alive(leases, (), principal)
+        return self._registry.keeping_alive(leases, (), principal, revives)
 
     # ---- permissions ---------------------------------------------------------------------
 
@@ -506,12 +510,17 @@ class Registrar:
             await self._writes.run((_id_key("node state", name, instance.id),), attempt)
 
     async def _amend(
-        self, name: InstanceName, change: InstanceUpdate, *, is_heartbeat: bool = False
+        self,
+        name: InstanceName,
+        change: InstanceUpdate,
+        *,
+        is_heartbeat: bool = False,
+        revives: bool = True,
     ) -> Instance | None:
         """Changes a service of a current view, and returns it. Returns None if it is gone."""
         try:
             entry = await self._registry.update(
-                name, change, is_heartbeat=is_heartbeat, caught_up=True
+                name, change, is_heartbeat=is_heartbeat, caught_up=True, revives=revives
             )
         except EtcdError as error:
             if error.code is not Code.NOT_FOUND:
@@ -678,12 +687,7 @@ class Registrar:
         part of a registration, which has caught up."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
         attempt = partial(self._update_check, node, check_id, status, output, store_output)
-        # A renewal would make an expired check pass again until the update is stored.
-        would_revive = status != "passing" and any(
-            each.valid_instance.silent and each.lease in self._leases_of(node, check_id)
-            for each in self._view.check_owners(node, check_id)
-        )
-        with self.keeping_alive(node, (), () if would_revive else (check_id,)):
+        with self.keeping_alive(node, (), (check_id,), status == "passing"):
             if not store_output:
                 await self.catch_up()
             keys = (_id_key("check", node, check_id),)
@@ -726,7 +730,9 @@ class Registrar:
                 each, check_id, status, output, now_ms, store_output=store_output
             )
 
-        if not has_check(await self._amend(found.name, change, is_heartbeat=is_heartbeat)):
+        revives = status == "passing"
+        stored = await self._amend(found.name, change, is_heartbeat=is_heartbeat, revives=revives)
+        if not has_check(stored):
             raise ConflictError
         return True
 

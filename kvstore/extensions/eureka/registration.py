@@ -21,7 +21,7 @@ from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.instances import Instance, Reason, Status, check
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry.authorization import PRINCIPAL, note_instance, permit_key
-from kvstore.registry.lifecycle import after_override, after_report, renewal_would_misreport
+from kvstore.registry.lifecycle import after_override, after_report
 
 
 class WriteEndpoints:
@@ -52,8 +52,8 @@ class WriteEndpoints:
                 requested, portless=True, caught_up=True, only_at=revision
             )
 
-        names = () if renewal_would_misreport(self._stored(name), requested.reported) else (name,)
-        with self._registry.keeping_alive((), names, PRINCIPAL.get()):
+        revives = requested.reported is Status.UP
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
             await self._registry.catch_up()
             permit_key(self._node, instance_key(name))
             await self._registry.writes.run((instance_key(name),), attempt)
@@ -91,7 +91,7 @@ class WriteEndpoints:
     async def _catch_up(self, name: InstanceName) -> None:
         """Waits for every committed change. The client sends no heartbeat in the meantime, so the
         instance is kept alive."""
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
             await self._registry.catch_up()
 
     def _stored(self, name: InstanceName) -> Instance | None:
@@ -152,7 +152,7 @@ class WriteEndpoints:
                 hint = Status.UNKNOWN
             if hint is not None:
                 await self._registry.report(name, hint)
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
             await self._registry.override(name, None)
         return empty()
 

@@ -239,7 +239,7 @@ class LeaseCalls:
             return LeaseTimes(-1, 0, [])
         return LeaseTimes(int(remaining), lease.ttl_s, attached)
 
-    async def _own_renewals(self, permitted: bool, wait: bool, request: Any) -> list[int]:
+    async def serve_renewals(self, permitted: bool, wait: bool, request: Any) -> list[int]:
         """Serves a follower's batch of keep-alives on the leader, and returns their TTLs."""
         lease_ids = integers_of(request)
         if not self._core.is_leader:
@@ -255,10 +255,10 @@ class LeaseCalls:
             return list(await self._own_times(*integer_and_flag_of(request)))
 
         return {
-            RENEW: partial(self._own_renewals, False, True),
-            RENEW + NO_WAIT: partial(self._own_renewals, False, False),
-            RENEW_PERMITTED: partial(self._own_renewals, True, True),
-            RENEW_PERMITTED + NO_WAIT: partial(self._own_renewals, True, False),
+            RENEW: partial(self.serve_renewals, False, True),
+            RENEW + NO_WAIT: partial(self.serve_renewals, False, False),
+            RENEW_PERMITTED: partial(self.serve_renewals, True, True),
+            RENEW_PERMITTED + NO_WAIT: partial(self.serve_renewals, True, False),
             TIMES: times,
         }
 

@@ -5,18 +5,22 @@ or to look up a Consul session. While that member defragments its store, install
 applies a large delete, the leader would see no renewal and expire the lease. The member therefore
 forwards delayed renewals with the client's identity, and the leader authorizes them against its own
 state. This only extends leases: the client's response still comes from the original request.
+
+A renewal restores the stored status of an instance that has missed its heartbeat. A request that
+is about to replace that status sends an *extension* instead, which only postpones the deadlines.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-from kvstore.errors import TOO_MANY_REQUESTS, EtcdError, detach
+from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.lease_calls import LeaseCalls, RenewalBatcher
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL, MAX_WAITING_READS
@@ -30,6 +34,8 @@ from kvstore.store.statemachine.command import CommandError
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
 """The request is [encoded identity or None, lease IDs]. Older leaders reject the method."""
+_EXTEND: Final = "lease_extend_as"
+"""The request is [a request of `_METHOD`, whether to wait]. The response lists the live leases."""
 _LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
 _CHECK_S: Final = 0.1
 """The delay after which a pending renewal is forwarded. Renewals rarely take this long."""
@@ -38,7 +44,7 @@ _RESEND_S: Final = 0.3
 
 
 class _Renewal:
-    __slots__ = ("caller", "due", "identity", "lease_ids")
+    __slots__ = ("caller", "due", "identity", "lease_ids", "revives")
 
     def __init__(
         self, lease_ids: Iterable[int], identity: bytes | None, due: float, caller: Caller | None
@@ -47,6 +53,7 @@ class _Renewal:
         self.lease_ids = lease_ids
         self.identity = identity
         self.due = due
+        self.revives = True
 
 
 class _WaitingTask:
@@ -78,14 +85,17 @@ class PendingRenewals:
         self._batcher = RenewalBatcher(leases, users)
         self._pending: dict[_Renewal, None] = {}
         self._task: asyncio.Task[None] | None = None
+        self.extending: Counter[int] = Counter()
+        """The leases whose renewal in progress on this member is only an extension."""
 
     @contextmanager
     def keeping_alive(
-        self, lease_ids: Iterable[int], principal: Principal | None
+        self, lease_ids: Iterable[int], principal: Principal | None, revives: bool = True
     ) -> Iterator[None]:
         """Has the leader keep these leases alive during the block, if `principal` may renew
-        them. `lease_ids` is iterated again for each renewal."""
+        them. `lease_ids` is iterated again for each renewal. Unless `revives`, sends extensions."""
         renewal = self._add(lease_ids, principal, None)
+        renewal.revives = revives
         try:
             yield
         finally:
@@ -103,6 +113,14 @@ class PendingRenewals:
         if isinstance(result := await caller.outcome, EtcdError):
             raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
         return result != 0
+
+    async def extend(self, lease_id: int, principal: Principal | None) -> bool:
+        """Extends a lease. Returns False if it is gone or `principal` may not renew it.
+
+        Raises EtcdError, with UNIMPLEMENTED if the leader has no extensions.
+        """
+        request = [None if principal is None else principal.packed, [lease_id]]
+        return bool(await self._peer_rpc.call_leader(_EXTEND, [request, True]))
 
     def renew_if_permitted(self, lease_id: int, caller: Caller, done: Done[int]) -> None:
         """Authorizes a renewal with a linearizable read, and then renews the lease.
@@ -134,32 +152,59 @@ class PendingRenewals:
         while self._pending:
             await asyncio.sleep(_CHECK_S)
             now = self._loop.time()
-            by_identity: dict[bytes | None, dict[int, None]] = {}
+            groups: dict[tuple[bytes | None, bool], dict[int, None]] = {}
             for renewal in self._pending:
                 if renewal.due <= now and (renewal.caller is None or renewal.caller.deliverable):
                     renewal.due = now + _RESEND_S
-                    lease_ids = by_identity.setdefault(renewal.identity, {})
+                    lease_ids = groups.setdefault((renewal.identity, renewal.revives), {})
                     lease_ids.update(dict.fromkeys(renewal.lease_ids))
-            await asyncio.gather(
-                *(self._forward(identity, [*ids]) for identity, ids in by_identity.items())
-            )
+            await asyncio.gather(*(self._forward(*group, [*ids]) for group, ids in groups.items()))
         self._task = None
 
-    async def _forward(self, identity: bytes | None, lease_ids: list[int]) -> None:
+    async def _forward(self, identity: bytes | None, revives: bool, lease_ids: list[int]) -> None:
         for start in range(0, len(lease_ids), MAX_RENEWALS_PER_CALL):
             chunk = lease_ids[start : start + MAX_RENEWALS_PER_CALL]
             try:
-                await self._peer_rpc.call_leader(_METHOD, [identity, chunk])
+                await self._send([identity, chunk], revives)
             except EtcdError as error:
                 detach(error)
                 _LOG.debug("the leader did not renew %d pending leases: %s", len(chunk), error)
                 return
 
+    async def _send(self, request: list[Any], revives: bool) -> None:
+        if not revives:
+            try:
+                await self._peer_rpc.call_leader(_EXTEND, [request, False])
+            except EtcdError as error:
+                if error.code is not Code.UNIMPLEMENTED:
+                    raise
+            else:
+                return
+        await self._peer_rpc.call_leader(_METHOD, request)
+
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        return {_METHOD: self._renew}
+        return {_METHOD: self._renew, _EXTEND: self._extend}
 
     async def _renew(self, request: Any) -> None:
+        permitted = await self._permitted(request)
+        await awaited(partial(self._leases.renew, permitted, permitted=True, wait=False))
+
+    async def _extend(self, request: Any) -> list[int]:
+        if type(request) is not list or len(request) != 2 or type(request[1]) is not bool:
+            raise MALFORMED_REQUEST
+        permitted = await self._permitted(request[0])
+        self.extending.update(permitted)
+        try:
+            ttls = await self._leases.serve_renewals(True, request[1], permitted)
+        finally:
+            for lease_id in permitted:
+                self.extending[lease_id] -= 1
+                if not self.extending[lease_id]:
+                    del self.extending[lease_id]
+        return [each for each, ttl_s in zip(permitted, ttls, strict=True) if ttl_s]
+
+    async def _permitted(self, request: Any) -> list[int]:
         match request:
             case [identity, lease_ids] if identity is None or isinstance(identity, bytes):
                 try:
@@ -170,5 +215,4 @@ class PendingRenewals:
                 raise MALFORMED_REQUEST
         # The IDs come from clients unvalidated, and one that is out of range cannot be looked up.
         valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
-        permitted = await self._users.renewable(principal, valid)
-        await awaited(partial(self._leases.renew, permitted, permitted=True, wait=False))
+        return await self._users.renewable(principal, valid)

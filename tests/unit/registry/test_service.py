@@ -13,11 +13,14 @@ from kvstore.errors import Code, EtcdError
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.instances import Instance, Status, ValidationError, decode
 from kvstore.model.names import InstanceName, ServiceName, instance_key, self_preservation_key
+from kvstore.pb.rpc_pb2 import AlarmRequest
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
+from kvstore.store.statemachine import MEMBER
+from kvstore.store.statemachine.command import CommandKind
 from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -469,3 +472,31 @@ async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> N
             assert isinstance(outcome, EtcdError)
             assert outcome.code is Code.UNAVAILABLE
             assert "need a leader and a quorum" in outcome.message
+
+
+@pytest.mark.parametrize("status", [Status.DOWN, Status.DEGRADED])
+@pytest.mark.parametrize("request_", ["register", "report"])
+@in_simulated_time
+async def test_an_expired_instance_reports_a_problem_in_a_full_store(tmp_path, request_, status):
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        service, instance = registry.service, payment(1, ttl_s=2, grace_s=60)
+        await service.register(instance)
+        await asyncio.sleep(3)
+        alarm = AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
+        await registry.node.write_async(CommandKind.ALARM, alarm.SerializeToString(), MEMBER)
+        changes = Observer(registry)
+        with pytest.raises(EtcdError, match="space exceeded"):
+            await service.register(instance._replace(reported=status, version="2"))
+        await asyncio.sleep(1)
+        assert not changes.deltas  # a rejected request does not restore the old status
+        if request_ == "register":
+            await service.register(instance._replace(reported=status))
+        else:
+            await service.report(ONE, status)
+        await asyncio.sleep(1)
+        seen = [delta.after.instance for _, delta in changes.deltas]
+        assert Status.UP not in [each.status for each in seen]
+        assert (seen[-1].status, seen[-1].silent) == (status, False)
+        assert len(registry.node.machine.leases) == 1
+        assert (await service.report(ONE, Status.UP)).valid_instance.status is Status.UP
