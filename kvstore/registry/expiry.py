@@ -31,7 +31,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError
-from kvstore.model.instances import ValidationError, encode
+from kvstore.model.instances import Status, ValidationError, encode
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import (
     SELF_PRESERVATION_PREFIX,
@@ -93,6 +93,8 @@ class ExpiryManager:
         self._todo: dict[int, None] = {}
         """Leases of instances that may need a write."""
         self._overdue: dict[int, None] = {}
+        self._in_flight: set[int] = set()
+        """Leases of the instances in the batch that is being written."""
         self._dirty_records: dict[ServiceName, None] = {}
         """Services whose self-preservation record may need a write."""
         self._written: dict[ServiceName, bytes] = {}
@@ -140,12 +142,19 @@ class ExpiryManager:
             )
 
     def _defer(self, lease: int, now: float) -> bool:
-        """Postpones the removal of an instance that is stored as silent, or else returns False.
+        """Postpones the removal of an instance that is marked as silent, or else returns False.
 
         The instance recovers with the write of the request that extends its lease.
         """
         entry = self._entry(lease)
-        if entry is None or entry.instance is None or not entry.instance.silent:
+        if entry is None or entry.instance is None:
+            return False
+        is_going_down = (
+            lease in self._in_flight
+            and self._heartbeat_state(lease) is HeartbeatState.SILENT
+            and entry.instance.reported is Status.UP  # or else the request may write nothing
+        )
+        if not (entry.instance.silent or is_going_down):
             return False
         self._liveness.postpone(lease, now)
         self._overdue.pop(lease, None)
@@ -479,12 +488,15 @@ class ExpiryManager:
                 break
         if not items:
             return False
+        in_flight = self._in_flight = set(leases)
         try:
             response = await submit_health(self._node, items, if_term=self._node.term)
         except EtcdError:
             for lease, item in zip(leases, items, strict=True):
                 self._requeue(lease, item)
             raise
+        finally:
+            in_flight.clear()
         for lease, item, outcome in zip(leases, items, response.outcomes, strict=True):
             if outcome.failure is not BatchFailure.NONE:
                 self._requeue(lease, item)

@@ -106,12 +106,12 @@ class Heartbeats:
         Unless `revives`, an instance that has missed its heartbeat stays DOWN until it is written.
         """
         if not revives:
-            renewals, principal = self._node.renewals, MEMBER if permitted else None
+            renewals = self._node.renewals
             try:
-                if await renewals.extend(self._lease_of(name), principal):
+                if await renewals.extend(self._lease_of(name), permitted):
                     return True
                 await self._catalog.catch_up()
-                return await renewals.extend(self._lease_of(name), principal)
+                return await renewals.extend(self._lease_of(name), permitted)
             except EtcdError as error:
                 if error.code is not Code.UNIMPLEMENTED:  # an older leader can only renew
                     raise not_written(error) from None

@@ -69,7 +69,7 @@ class WriteEndpoints:
         note_kind(None)
         name = instance_name(app, id_)
         client_dirty_ms = req.dirty_ms
-        permitted = await self._authorize(name)
+        permitted = await self._authorize(name, client_dirty_ms)
         instance = self._stored(name)
         if instance is not None and _must_register(instance, client_dirty_ms):
             # The client may have just registered through another member.
@@ -98,7 +98,7 @@ class WriteEndpoints:
         entry = self._registry.catalog.entry(name)
         return entry.instance if entry is not None else None
 
-    async def _authorize(self, name: InstanceName) -> bool:
+    async def _authorize(self, name: InstanceName, client_dirty_ms: int | None = None) -> bool:
         """Raises unless the client may modify the instance. Returns False if permissions are not
         enforced.
 
@@ -107,7 +107,9 @@ class WriteEndpoints:
         note_instance(name)
         if not self._authenticator.enabled:
             return False
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get()):
+        stored = self._stored(name)
+        revives = stored is None or not _must_register(stored, client_dirty_ms)
+        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
             await self._node.linearize()
         permit_key(self._node, instance_key(name))
         return True

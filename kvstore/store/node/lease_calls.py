@@ -21,6 +21,7 @@ from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL, RENEWAL_BATCH, RENE
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.peer_rpc import (
+    EXTEND,
     MALFORMED_RESPONSE,
     NO_WAIT,
     RENEW,
@@ -67,6 +68,8 @@ class LeaseCalls:
         self._core = core
         self._loop = loop
         self._peer_rpc = peer_rpc
+        self.extending: dict[int, int] = {}
+        """The number of extensions that this member is serving for each lease."""
         self._reconfirm_s = core.timing.confirmed_s * _RECONFIRM_FRACTION
         self._reconfirming = False
 
@@ -103,6 +106,13 @@ class LeaseCalls:
         else:
             forward = partial(self.keep_alive, lease_id, done, permitted)
             self._keep_alive_here(lease_id, partial(_forward_if_deposed, forward, done), permitted)
+
+    def extend(self, lease_id: int, permitted: bool, done: Done[int]) -> None:
+        """Like `keep_alive`, for an extension. An older leader responds with UNIMPLEMENTED."""
+        if (error := self._rejection) is not None:
+            done(None, error)
+        else:
+            self._peer_rpc.renew(lease_id, done, self._method(permitted) + EXTEND)
 
     def _keep_alive_here(self, lease_id: int, done: Done[int], permitted: bool) -> None:
         if not (permitted or self._auth_disabled):
@@ -239,7 +249,7 @@ class LeaseCalls:
             return LeaseTimes(-1, 0, [])
         return LeaseTimes(int(remaining), lease.ttl_s, attached)
 
-    async def serve_renewals(self, permitted: bool, wait: bool, request: Any) -> list[int]:
+    async def _own_renewals(self, permitted: bool, wait: bool, request: Any) -> list[int]:
         """Serves a follower's batch of keep-alives on the leader, and returns their TTLs."""
         lease_ids = integers_of(request)
         if not self._core.is_leader:
@@ -248,19 +258,30 @@ class LeaseCalls:
             return []
         return await awaited(lambda done: self._renew_here(lease_ids, done, permitted, wait))
 
+    async def serve_extensions(self, permitted: bool, wait: bool, request: Any) -> list[int]:
+        """Serves a batch of extensions on the leader, and returns their TTLs."""
+        lease_ids, extending = integers_of(request), self.extending
+        for lease_id in lease_ids:
+            extending[lease_id] = extending.get(lease_id, 0) + 1
+        try:
+            return await self._own_renewals(permitted, wait, lease_ids)
+        finally:
+            for lease_id in lease_ids:
+                if others := extending.pop(lease_id) - 1:
+                    extending[lease_id] = others
+
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
 
         async def times(request: Any) -> Any:
             return list(await self._own_times(*integer_and_flag_of(request)))
 
-        return {
-            RENEW: partial(self.serve_renewals, False, True),
-            RENEW + NO_WAIT: partial(self.serve_renewals, False, False),
-            RENEW_PERMITTED: partial(self.serve_renewals, True, True),
-            RENEW_PERMITTED + NO_WAIT: partial(self.serve_renewals, True, False),
-            TIMES: times,
-        }
+        handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {TIMES: times}
+        for method, permitted in ((RENEW, False), (RENEW_PERMITTED, True)):
+            for suffix, wait in (("", True), (NO_WAIT, False)):
+                handlers[method + suffix] = partial(self._own_renewals, permitted, wait)
+                handlers[method + EXTEND + suffix] = partial(self.serve_extensions, permitted, wait)
+        return handlers
 
 
 # ---- renewal batches ----------------------------------------------------------------------------

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -35,7 +34,7 @@ _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
 """The request is [encoded identity or None, lease IDs]. Older leaders reject the method."""
 _EXTEND: Final = "lease_extend_as"
-"""The request is [a request of `_METHOD`, whether to wait]. The response lists the live leases."""
+"""Like `_METHOD`, for extensions."""
 _LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
 _CHECK_S: Final = 0.1
 """The delay after which a pending renewal is forwarded. Renewals rarely take this long."""
@@ -85,8 +84,7 @@ class PendingRenewals:
         self._batcher = RenewalBatcher(leases, users)
         self._pending: dict[_Renewal, None] = {}
         self._task: asyncio.Task[None] | None = None
-        self.extending: Counter[int] = Counter()
-        """The leases whose renewal in progress on this member is only an extension."""
+        self.extending = leases.extending
 
     @contextmanager
     def keeping_alive(
@@ -114,13 +112,9 @@ class PendingRenewals:
             raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
         return result != 0
 
-    async def extend(self, lease_id: int, principal: Principal | None) -> bool:
-        """Extends a lease. Returns False if it is gone or `principal` may not renew it.
-
-        Raises EtcdError, with UNIMPLEMENTED if the leader has no extensions.
-        """
-        request = [None if principal is None else principal.packed, [lease_id]]
-        return bool(await self._peer_rpc.call_leader(_EXTEND, [request, True]))
+    async def extend(self, lease_id: int, permitted: bool) -> bool:
+        """Extends a lease, as `LeaseCalls.extend` does. Returns False if it is gone."""
+        return bool(await awaited(partial(self._leases.extend, lease_id, permitted)))
 
     def renew_if_permitted(self, lease_id: int, caller: Caller, done: Done[int]) -> None:
         """Authorizes a renewal with a linearizable read, and then renews the lease.
@@ -174,7 +168,7 @@ class PendingRenewals:
     async def _send(self, request: list[Any], revives: bool) -> None:
         if not revives:
             try:
-                await self._peer_rpc.call_leader(_EXTEND, [request, False])
+                await self._peer_rpc.call_leader(_EXTEND, request)
             except EtcdError as error:
                 if error.code is not Code.UNIMPLEMENTED:
                     raise
@@ -190,19 +184,9 @@ class PendingRenewals:
         permitted = await self._permitted(request)
         await awaited(partial(self._leases.renew, permitted, permitted=True, wait=False))
 
-    async def _extend(self, request: Any) -> list[int]:
-        if type(request) is not list or len(request) != 2 or type(request[1]) is not bool:
-            raise MALFORMED_REQUEST
-        permitted = await self._permitted(request[0])
-        self.extending.update(permitted)
-        try:
-            ttls = await self._leases.serve_renewals(True, request[1], permitted)
-        finally:
-            for lease_id in permitted:
-                self.extending[lease_id] -= 1
-                if not self.extending[lease_id]:
-                    del self.extending[lease_id]
-        return [each for each, ttl_s in zip(permitted, ttls, strict=True) if ttl_s]
+    async def _extend(self, request: Any) -> None:
+        permitted = await self._permitted(request)
+        await self._leases.serve_extensions(True, False, permitted)
 
     async def _permitted(self, request: Any) -> list[int]:
         match request:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
+import msgpack
 import pytest
 
 from kvstore.model.instances import Status
+from kvstore.registry import expiry
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import Observer, lagging, payment, registry_cluster
 from tests.unit.store.node.on_loop import in_simulated_time
@@ -16,10 +19,10 @@ def statuses(observer):
     return [delta.after and delta.after.instance.status for _, delta in observer.deltas]
 
 
-@pytest.mark.parametrize("expiry", ["applied", "unapplied"])
+@pytest.mark.parametrize("missed", ["applied", "unapplied"])
 @pytest.mark.parametrize("request_", ["report", "register", "warn"])
 @in_simulated_time
-async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, request_, expiry):
+async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, request_, missed):
     async with serving(tmp_path, "a", "b", "c") as consul:
         world = consul.opened.world
         leader, follower = await world.leader(), await world.follower()
@@ -34,13 +37,13 @@ async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, re
             await api.register("payment", Check={"TTL": "2s", "Status": "passing"})
         else:
             await service.register(instance)
-        await asyncio.sleep(3 if expiry == "applied" else 0)
+        await asyncio.sleep(3 if missed == "applied" else 0)
         async with lagging(follower):
-            await asyncio.sleep(0 if expiry == "applied" else 3)
+            await asyncio.sleep(0 if missed == "applied" else 3)
             changes = Observer(leader)
             pending = asyncio.create_task(send())
             await asyncio.sleep(4.5)
-            assert statuses(changes) == [Status.DEGRADED] * (expiry == "applied")
+            assert statuses(changes) == [Status.DEGRADED] * (missed == "applied")
         await pending
         await asyncio.sleep(1.5)
         assert statuses(changes) == [Status.DEGRADED]
@@ -72,7 +75,9 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         if older_leader:
-            del leader.node.runtime._rpc_handlers["lease_extend_as"]
+            handlers = leader.node.runtime._rpc_handlers
+            for method in [each for each in handlers if "extend" in each]:
+                del handlers[method]
         service = follower.service
         instance = payment(1, ttl_s=2, grace_s=60, reported=Status.DEGRADED)
         lease = (await service.register(instance)).entry.lease
@@ -91,4 +96,43 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
             pending = asyncio.create_task(send())
             await asyncio.sleep(4)
         await pending
+        assert statuses(changes) == [Status.DOWN, Status.DEGRADED]
+
+
+@in_simulated_time
+async def test_simultaneous_reports_share_a_peer_request(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        leader, service = await cluster.leader(), (await cluster.follower()).service
+        instances = [payment(number, ttl_s=60) for number in range(50)]
+        await asyncio.gather(*map(service.register, instances))
+        handlers, method = leader.node.runtime._rpc_handlers, "lease_renew_extend_no_wait"
+        handler = handlers[method] = Mock(wraps=handlers[method])
+        await asyncio.gather(*(service.report(each.name, Status.DOWN) for each in instances))
+        handler.assert_called_once()
+        assert len(msgpack.unpackb(*handler.call_args.args)) == 50
+
+
+@pytest.mark.patches
+@in_simulated_time
+async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monkeypatch):
+    writing = asyncio.Event()
+
+    async def slowly(*arguments, submit=expiry.submit_health, **options):
+        writing.set()
+        await asyncio.sleep(0.25)
+        return await submit(*arguments, **options)
+
+    async with serving(tmp_path, "a", "b", "c") as consul:
+        leader, follower = await consul.opened.world.leader(), await consul.opened.world.follower()
+        api = consul(follower.node.config.name)
+        await api.register("payment", Check={"TTL": "2s", "Status": "passing"})
+        changes = Observer(leader)
+        monkeypatch.setattr(expiry, "submit_health", slowly)
+        async with lagging(follower):
+            await leader.node.write_batch_async([])
+            await writing.wait()
+            pending = asyncio.create_task(api.put("agent/check/warn/service:payment"))
+            await asyncio.sleep(3)
+        await pending
+        await asyncio.sleep(1)
         assert statuses(changes) == [Status.DOWN, Status.DEGRADED]
