@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.unit.extensions.eureka.eureka import eureka, record
-from tests.unit.registry.cluster import lagging
+from tests.unit.registry.cluster import Observer, lagging
 from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 
@@ -81,3 +81,19 @@ async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_
         assert (await registration).status == 204
         await asyncio.sleep(6)  # past the old grace period
         assert seen == ["STARTING"]
+
+
+@in_simulated_time
+async def test_removing_an_override_does_not_revive_an_expired_instance(tmp_path):
+    async with eureka(tmp_path, "a", "b", "c") as client:
+        world = client.frontends.world
+        leader, follower = await world.leader(), await world.follower()
+        await client.post(record(host="one", leaseInfo={"durationInSecs": 10}))
+        async with lagging(follower):
+            await asyncio.sleep(11)
+            changes = Observer(leader, None)
+            path, behind = "apps/PAY/one/status?value=DOWN", follower.node.config.name
+            removal = asyncio.create_task(client.request("DELETE", path, member=behind))
+            await asyncio.sleep(1)
+        assert (await removal).status == 200
+        assert not changes.deltas
