@@ -194,7 +194,8 @@ def _diagnose_tls(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
             )
     except ssl.SSLCertVerificationError as error:
         return TlsDiagnosis(_describe_verification_error(error, endpoint, tls, name))
-    except (ssl.SSLEOFError, ConnectionResetError):  # it is shutting down, or does not support TLS
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
+        # The server is shutting down, or does not support TLS.
         return _no_tls(endpoint) if _accepts_plaintext(endpoint) else None
     except ssl.SSLError as error:
         reason = error.reason or ""

@@ -59,7 +59,7 @@ def test_endpoint_forms_and_sizes(program: tuple[str, ...], short_directory: Pat
         wrong = f"--endpoints=https://{cluster.endpoints}", "--insecure-skip-tls-verify"
         output = same(*wrong, "--command-timeout=2s", "get", "k", delegates=True)
         assert output.code == 2
-        assert program != KVSTORE or "does not use TLS" in output.stderr
+        assert "does not use TLS" in output.stderr
 
 
 def test_tls_and_authentication(program: tuple[str, ...], tmp_path: Path) -> None:
