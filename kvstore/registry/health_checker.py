@@ -40,6 +40,7 @@ from kvstore.model.checks.spec import Check, distinct, explicit_address
 from kvstore.model.checks.target_policy import Network, TargetPolicy, is_loopback
 from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ThresholdState
 from kvstore.model.instances import Instance, Status, consul_data, results_of
+from kvstore.model.limits import REASON_CHARS_MAX
 from kvstore.model.names import (
     CHECKERS_PREFIX,
     EXTENDED_CHECKERS_PREFIX,
@@ -52,6 +53,7 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.health_reserve import submit_health
+from kvstore.registry.lifecycle import after_result
 from kvstore.registry.service import RegistryService, capable_members
 from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
@@ -109,15 +111,23 @@ class _Assignment:
         self.is_new = not stored
         """Whether the instance has no stored results yet."""
 
-    def matches(self, entry: CatalogEntry, instance: Instance) -> bool:
+    def matches(self, instance: Instance) -> bool:
         """Returns whether the running checks still apply, because none of the fields they use has
         changed."""
         return (self.lease, self.ttl_s, self.checks, self.target) == (
-            entry.lease,
+            instance.lease,
             instance.ttl_s,
             distinct(instance.checks),
             (instance.address, instance.port),
         )
+
+    def apply(
+        self, status: Status, result: dict[str, str], text: str, instance: Instance, now_ms: int
+    ) -> Instance:
+        """Applies a result, unless the instance has been replaced since these checks started."""
+        if not self.matches(instance):
+            return instance
+        return after_result(instance, status, result, text[:REASON_CHARS_MAX], now_ms)
 
     def record(self, index: int, state: ThresholdState, probe_result: ProbeResult) -> None:
         """Records a probe result."""
@@ -340,7 +350,7 @@ class HealthChecker:
             self._stop_checks(name)
             return
         assignment = self._assignments.get(name)
-        if assignment is None or not assignment.matches(entry, instance):
+        if assignment is None or not assignment.matches(instance):
             self._stop_checks(name)
             self._start_checks(_Assignment(entry, instance))
         elif assignment.unstored_results(instance):
@@ -446,10 +456,9 @@ class HealthChecker:
                 "output": _output(check, probe_result, self._node.config.name),
                 "checked_at": rfc3339(self._node.wall_ms()),
             }
+            text = f"{check.title}: {probe_result.summary}"
             try:
-                await self._service.check_result(
-                    name, status, result, f"{check.title}: {probe_result.summary}"
-                )
+                await self._service.update(name, partial(assignment.apply, status, result, text))
             except EtcdError as error:
                 _LOG.info(
                     "cannot store the result of check %s of %s: %s; retrying",

@@ -307,3 +307,23 @@ async def test_checks_run_only_on_members_that_support_them(
         await until(lambda: leader.catalog.checkers == {old.node.member_id})
         with pytest.raises(EtcdError, match="no member that runs checks supports"):
             await leader.service.register(checked(server.port, 9, checks=(tls,)))
+
+
+@on_leaping_loop
+async def test_the_result_of_a_replaced_check_is_not_stored(tmp_path):
+    async with (
+        service() as old,
+        service() as new,
+        registry_cluster(tmp_path, "a", check_networks=LOOPBACK) as cluster,
+    ):
+        registry = await cluster.leader()
+        await until(lambda: registry.catalog.checkers)
+        await registry.service.register(checked(old.port, ttl_s=60))
+        await until(lambda: find(registry).check)
+        with patch.object(HealthChecker, "_rebalance"):  # the checker notices the change late
+            await registry.service.register(checked(new.port, ttl_s=60))
+            old.status, old.requests = 500, 0
+            await until(lambda: old.requests >= 3)
+            assert status(registry) is Status.UP
+        new.status = 500
+        await until(lambda: status(registry) is Status.DOWN)
