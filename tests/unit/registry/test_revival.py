@@ -59,6 +59,7 @@ async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
         leader, follower = await cluster.leader(), await cluster.follower()
         instance = payment(1, ttl_s=2, grace_s=2)
         await follower.service.register(instance)
+        await leader.catalog.catch_up()
         changes = Observer(leader)
         async with lagging(follower):
             await asyncio.sleep(3)
@@ -81,6 +82,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
         service = follower.service
         instance = payment(1, ttl_s=2, grace_s=60, reported=Status.DEGRADED)
         lease = (await service.register(instance)).entry.lease
+        await leader.catalog.catch_up()
         changes = Observer(leader)
 
         async def send():
@@ -126,6 +128,7 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
         leader, follower = await consul.opened.world.leader(), await consul.opened.world.follower()
         api = consul(follower.node.config.name)
         await api.register("payment", Check={"TTL": "2s", "Status": "passing"})
+        await leader.catalog.catch_up()
         changes = Observer(leader)
         monkeypatch.setattr(expiry, "submit_health", slowly)
         async with lagging(follower):
