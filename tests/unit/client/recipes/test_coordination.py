@@ -92,7 +92,7 @@ def test_semaphore_limit_must_match_while_in_use(client: Any, other: Any, name: 
         failure(other.semaphore(name, 2).acquire, LockTimeoutError, "all 2 slots are taken")
         with other.lease(30) as lease, pytest.raises(LockTimeoutError):
             other.semaphore(name, 2, lease=lease).acquire(timeout=0.05)
-        assert len(second.contenders()) == 2
+        until(lambda: len(second.contenders()) == 2)  # cleanup may continue in the background
     held.release()
     with other.semaphore(name, 5, ttl=30) as bigger:  # no longer in use, so the limit can change
         assert bigger.max_leases == 5
@@ -218,7 +218,7 @@ def test_double_barrier_survives_crashed_participants(
 ) -> None:
     lonely = client.double_barrier(name, 2, ttl=30)
     failure(lonely.enter, LockTimeoutError, "1 of 2 participants")
-    assert client.get_prefix(f"{name}/").count == 0
+    until(lambda: client.get_prefix(f"{name}/").count == 0)
     # A participant that never leaves makes the other time out instead of hanging.
     entering = spawn(lonely.enter)
     dying = other.double_barrier(name, 2, ttl=30)

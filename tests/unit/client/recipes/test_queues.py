@@ -30,7 +30,7 @@ def take(queue: Any, kind: str, timeout: float | None) -> Any:
 def test_entries_are_ordered_by_priority_then_arrival(
     kind: str, client: Any, other: Any, name: str
 ) -> None:
-    queue, theirs = getattr(client, kind)(name), getattr(other, kind)(name)
+    queue, theirs = getattr(client, kind)(name), getattr(other, kind)(name, ttl=600)
     queue.put("c")
     theirs.put("d")  # this handle has not seen the first put
     queue.put_all(["e", "f"])
@@ -44,7 +44,8 @@ def test_entries_are_ordered_by_priority_then_arrival(
     assert theirs.get(timeout=0.02) is None
     with pytest.raises(ValueError, match="between 0 and 999"):
         queue.put("x", 1000)
-    assert set(queue_keys(client, name)) == {b"sequence"}
+    # Cleanup after the timeout may continue in the background. It must not wait for lease expiry.
+    until(lambda: queue_keys(client, name) == [b"sequence"])
 
 
 def queue_keys(client: Any, name: str) -> list[bytes]:
