@@ -94,6 +94,7 @@ class Gate:
             **{name: text for name, text in os.environ.items() if not name.startswith(_SETTINGS)},
             "PATH": f"{tools}:{os.environ['PATH']}",
             "KVSTORE_REQUIRE_ALL": "1",
+            "PYTHONDONTWRITEBYTECODE": "",  # or every subprocess compiles every module
             "STATE": str(state),
             "UNTIL": str(until),
             "MINUTES": str((until - time.time()) / 60),
