@@ -95,6 +95,8 @@ class ExpiryManager:
         self._overdue: dict[int, None] = {}
         self._in_flight: set[int] = set()
         """Leases of the instances in the batch that is being written."""
+        self._deferred: set[int] = set()
+        """Leases in the latest batch that were extended while it was being written."""
         self._dirty_records: dict[ServiceName, None] = {}
         """Services whose self-preservation record may need a write."""
         self._written: dict[ServiceName, bytes] = {}
@@ -156,6 +158,8 @@ class ExpiryManager:
         )
         if not (entry.instance.silent or is_going_down):
             return False
+        if is_going_down:
+            self._deferred.add(lease)
         self._liveness.postpone(lease, now)
         self._overdue.pop(lease, None)
         return True
@@ -489,9 +493,11 @@ class ExpiryManager:
         if not items:
             return False
         in_flight = self._in_flight = set(leases)
+        self._deferred.clear()
         try:
             response = await submit_health(self._node, items, if_term=self._node.term)
         except EtcdError:
+            in_flight.clear()
             for lease, item in zip(leases, items, strict=True):
                 self._requeue(lease, item)
             raise
@@ -513,6 +519,8 @@ class ExpiryManager:
             self._dirty_records[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = None
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
+            if lease in self._deferred and not self._defer(lease, self._now()):
+                self.renewed((lease,), self._now())  # it is not DOWN, so no write will revive it
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending deletions, dequeuing each as it is consumed."""

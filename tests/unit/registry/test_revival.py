@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import msgpack
 import pytest
 
+from kvstore import errors
 from kvstore.model.instances import Status
 from kvstore.registry import expiry
 from tests.unit.extensions.consul.api import serving
@@ -139,3 +140,31 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
         await pending
         await asyncio.sleep(1)
         assert statuses(changes) == [Status.DOWN, Status.DEGRADED]
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("failure", ["conflict", "timeout"])
+@in_simulated_time
+async def test_a_report_that_overtakes_the_expiry(tmp_path, monkeypatch, failure):
+    writing = asyncio.Event()
+
+    async def slowly(*arguments, submit=expiry.submit_health, **options):
+        if not writing.is_set():
+            writing.set()
+            await asyncio.sleep(0.25)
+            if failure == "timeout":
+                raise errors.TIMEOUT
+        return await submit(*arguments, **options)
+
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        leader = await cluster.leader()
+        instance = payment(1, ttl_s=4, grace_s=60)
+        await leader.service.register(instance)
+        changes = Observer(leader)
+        monkeypatch.setattr(expiry, "submit_health", slowly)
+        await writing.wait()
+        await leader.service.report(instance.name, Status.DEGRADED)
+        await asyncio.sleep(3.9)
+        assert statuses(changes) == [Status.DEGRADED]
+        await asyncio.sleep(1.1)
+        assert statuses(changes) == [Status.DEGRADED, Status.DOWN]
