@@ -123,8 +123,8 @@ class Registration:
         """The metadata that the cluster has accepted."""
         self._draining = ""
         """The reason for draining, or an empty string if the instance is not draining."""
-        self._drained = False
-        """Whether the cluster has accepted the DRAINING status."""
+        self._drained: bool | None = False
+        """Whether the cluster has accepted the DRAINING status, or None if that is unknown."""
         self._resumed = ""
         """The reason for resuming."""
         self._was_registered = False
@@ -134,6 +134,7 @@ class Registration:
         self.rejected = False
         self._unavailable_since: float | None = None
         self._wake = asyncio.Event()
+        self._setting_status = asyncio.Lock()
         self._closing = False
         self._registering: asyncio.Task[RegisterResult] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -154,7 +155,8 @@ class Registration:
     async def take_over(self, old: Registration, before: set[str], after: set[str]) -> None:
         """Stops `old`, the same instance's previous definition, without deregistering. `before` and
         `after` name the checks of both definitions. Must be called before `start`."""
-        await old._stop_task()
+        async with old._setting_status:  # a canceled request could overwrite the new results
+            await old._stop_task()
         self._owner = replace(self._owner, token=old._owner.token)
         self._was_registered, self._tried = True, old._tried
         self._kept_checks, self._has_same_checks = before & after, before == after
@@ -213,7 +215,7 @@ class Registration:
                     await self._report_missing_result()
                 elif self._draining and not self._drained:
                     await self._drain()
-                elif self._drained and not self._draining:
+                elif self._drained is not False and not self._draining:
                     await self._resume()
                 elif (result := self._next_unreported()) is not None:
                     await self._report(result)
@@ -299,6 +301,7 @@ class Registration:
         self._without_result.pop()
 
     async def _drain(self) -> None:
+        self._drained = None
         response = await self._set_status(self._draining, reported=Status.DRAINING)
         if response is not None:
             self._drained = True
@@ -307,6 +310,7 @@ class Registration:
             )
 
     async def _resume(self) -> None:
+        self._drained = None
         response = await self._set_status(self._resumed, reported=self._instance.reported)
         if response is not None:
             self._drained = False
@@ -316,6 +320,7 @@ class Registration:
 
     async def _report(self, result: CheckResult) -> None:
         summary = _summary(result)
+        self._reported.pop(result.name, None)  # even a request that fails may take effect
         response = await self._set_status(f"{result.name}: {summary}", check=result)
         if response is None:
             return
@@ -335,15 +340,16 @@ class Registration:
         """Sets the status. Returns None if the instance is no longer registered."""
         instance = self._instance
         try:
-            return await self._registry.set_status(
-                instance.service,
-                instance.id,
-                reason=reason,
-                namespace=instance.namespace,
-                owner=self._owner,
-                timeout=self._request_timeout_s(),
-                **fields,
-            )
+            async with self._setting_status:
+                return await self._registry.set_status(
+                    instance.service,
+                    instance.id,
+                    reason=reason,
+                    namespace=instance.namespace,
+                    owner=self._owner,
+                    timeout=self._request_timeout_s(),
+                    **fields,
+                )
         except KvError as error:
             if error.code not in (Code.NOT_FOUND, Code.FAILED_PRECONDITION):
                 raise

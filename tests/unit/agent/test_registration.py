@@ -26,6 +26,7 @@ from kvstore.client.registry import (
 )
 from kvstore.errors import Code
 from kvstore.model.instances import ISSUERS
+from tests.unit.store.node.on_loop import in_simulated_time
 
 HEADER = RegistryHeader()
 PAYMENT = Instance(service="payment", id="p1", address="h", ports={"main": 1}, ttl_s=1, grace_s=2)
@@ -334,3 +335,48 @@ def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> No
         assert not await one.deregister("end", 0.1)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("change", ["check", "drain", "resume"])
+@in_simulated_time
+async def test_a_change_with_an_unknown_outcome_can_be_undone(change):
+    cluster = Cluster()
+    one = make_registration(cluster, ttl_s=600)
+
+    def set_healthy(healthy):
+        if change == "check":
+            status = Status.UP if healthy else Status.DOWN
+            one.report(status, {"http": result("http", status)})
+        else:
+            (one.resume if healthy else one.drain)("asked")
+
+    healthy = change != "resume"
+    one.start()
+    set_healthy(healthy)
+    await asyncio.sleep(1)
+    cluster.fails = UnavailableError("the response was lost")
+    set_healthy(not healthy)
+    await asyncio.sleep(1)
+    cluster.fails, cluster.calls = None, []
+    set_healthy(healthy)
+    await asyncio.sleep(30)
+    assert len(cluster.calls) == 1
+    assert ("UP" if healthy else "DRAINING") in cluster.calls[0]
+    await one.release()
+
+
+@in_simulated_time
+async def test_a_reload_waits_for_the_result_that_is_being_sent():
+    class Slow(Cluster):
+        async def set_status(self, *arguments, **options):
+            await asyncio.sleep(1)
+            return await super().set_status(*arguments, **options)
+
+    cluster = Slow()
+    old = make_registration(cluster, ttl_s=600)
+    old.report(Status.DOWN, {name: result(name, Status.DOWN) for name in "ab"})
+    task = old.start()
+    await asyncio.sleep(0.5)
+    await make_registration(cluster).take_over(old, {"a", "b"}, {"a"})
+    assert cluster.calls == ["register DOWN", "a DOWN"]
+    assert task.done()
