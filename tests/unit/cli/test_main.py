@@ -128,7 +128,13 @@ def test_ctrl_c_shows_no_traceback_while_modules_are_imported(tmp_path: Path) ->
 
 
 def test_optimized_python_is_rejected() -> None:
-    done = run("-O", "-m", "kvstore.cli.main", "serve")
+    # Read the regular bytecode cache, because -O has its own and would compile 500 modules.
+    script = (
+        "import functools, runpy, importlib._bootstrap_external as loader\n"
+        "loader.cache_from_source = functools.partial(loader.cache_from_source, optimization='')\n"
+        "runpy.run_module('kvstore.cli.main', run_name='__main__')"
+    )
+    done = run("-O", "-B", "-c", script, "serve")
     assert done.returncode == 2
     assert "cannot run with python -O" in done.stderr
 
