@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.calls import load, load_batch
@@ -306,13 +307,17 @@ class Side:
         response = self.call(server or self.leader, "/etcdserverpb.KV/Range", request, 10)
         return int(rpc_pb2.RangeResponse.FromString(response).header.revision)
 
-    def count(self) -> int:
-        """Returns the number of the generator's keys in the store."""
-        request = rpc_pb2.RangeRequest(
-            key=key_of(0), range_end=b"bench0", count_only=True
-        ).SerializeToString()
-        response = self.call(self.leader, "/etcdserverpb.KV/Range", request)
-        return int(rpc_pb2.RangeResponse.FromString(response).count)
+    def count(self, expected: int = 1) -> int:
+        """Returns the number of the generator's keys in the store.
+
+        Counts a million at a time, because new keys are scanned and a read may take only 30 s.
+        """
+        total = 0
+        for start, end in pairwise([*map(key_of, range(0, expected, 1_000_000)), b"bench0"]):
+            request = rpc_pb2.RangeRequest(key=start, range_end=end, count_only=True)
+            response = self.call(self.leader, "/etcdserverpb.KV/Range", request.SerializeToString())
+            total += rpc_pb2.RangeResponse.FromString(response).count
+        return total
 
     def pids(self) -> list[int]:
         """Returns the members' process IDs, starting with the leader's."""
@@ -342,8 +347,8 @@ class Side:
                 token=settings.token,
             )
         )
-        if done.failures or self.count() < keys:
+        if done.failures or self.count(keys) < keys:
             raise StoreError(
-                f"{self.kind.name} has only {self.count():,} of {keys:,} keys: {done.failures}"
+                f"{self.kind.name} has only {self.count(keys):,} of {keys:,} keys: {done.failures}"
             )
         self.loaded = (max(keys, have if size == value_bytes else 0), value_bytes)
