@@ -8,12 +8,13 @@ from typing import Final
 from benchmarks.generator.clocks import cpu_s
 from benchmarks.operations.maintenance import backup, compact, idle_rate, page, put_again
 from benchmarks.operations.sizes import Sizes
-from benchmarks.sides import Side
+from benchmarks.sides import Side, StoreError
 
 __all__ = ("growth",)
 
 CHANGED: Final = 5_000
 """Puts before the measured compaction, regardless of the number of keys."""
+_SNAPSHOT_MESSAGE: Final = "saved snapshot"
 
 
 def growth(side: Side, sizes: Sizes) -> dict[str, float]:
@@ -32,10 +33,8 @@ def growth(side: Side, sizes: Sizes) -> dict[str, float]:
 
 def _costs(side: Side, sizes: Sizes) -> dict[str, float]:
     side.fill(sizes.keys, sizes.value_bytes)
-    idle = idle_rate(side)
-    compact(side, sizes, idle)
-    put_again(side, sizes, CHANGED, sizes.keys)
-    compaction_s = compact(side, sizes, idle)
+    compact(side, sizes, idle_rate(side))
+    compaction_s = _compaction(side, sizes)
     page_ms = page(side, sizes)["CPU ms, median"]
     copy = backup(side, sizes)
     return {
@@ -44,6 +43,21 @@ def _costs(side: Side, sizes: Sizes) -> dict[str, float]:
         "backup of a GB, s": copy["CPU s"] / copy["MB"] * 1000,
         "start after a kill, s": _restart(side),
     }
+
+
+def _compaction(side: Side, sizes: Sizes) -> float:
+    """Returns the CPU time of a compaction that no periodic snapshot overlapped.
+
+    The load can leave one snapshot running and another due. Each copies the whole store.
+    """
+    for attempt in range(3):
+        snapshots = side.leader.log().count(_SNAPSHOT_MESSAGE)
+        idle = idle_rate(side)
+        put_again(side, sizes, CHANGED, sizes.keys + attempt)
+        used_s = compact(side, sizes, idle)
+        if side.leader.log().count(_SNAPSHOT_MESSAGE) == snapshots:
+            return used_s
+    raise StoreError(f"{side.kind.name} took a snapshot during each of three compactions")
 
 
 def _restart(side: Side) -> float:
