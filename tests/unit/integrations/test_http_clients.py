@@ -415,15 +415,21 @@ def test_threads_share_one_resolver(site: Site, library) -> None:
 
 FORK = """
 import os, sys, httpx
+from unittest.mock import patch
 from kvstore.client import Client
 from kvstore.integrations.httpx import ServiceTransport
 
-http = httpx.Client(transport=ServiceTransport(lambda: Client(sys.argv[1]), verify=False))
-for _ in range(2):
-    if os.fork() == 0:
-        os._exit(0 if http.get("http://payment/").status_code == 200 else 1)
-    assert os.wait()[1] == 0
+transport = ServiceTransport(lambda: Client(sys.argv[1]), verify=False)
+http = httpx.Client(transport=transport)
+if os.fork() == 0:
+    os._exit(0 if http.get("http://payment/").status_code == 200 else 1)
+assert os.wait()[1] == 0
+assert http.get("http://payment/").status_code == 200
+# gRPC does not support forking once it is in use, so the second child is simulated.
+with patch("kvstore.integrations.services.os", getpid=lambda: 0):
     assert http.get("http://payment/").status_code == 200
+    transport.close()
+assert http.get("http://payment/").status_code == 200
 http.close()
 """
 
