@@ -89,7 +89,8 @@ def test_semaphore_limit_must_match_while_in_use(client: Any, other: Any, name: 
         other.semaphore(name, 5).acquire()
     with other.semaphore(name, 2, ttl=30, identifier="b") as second:
         assert [each.identifier for each in second.holders()] == [b"a", b"b"]
-        failure(other.semaphore(name, 2).acquire, LockTimeoutError, "all 2 slots are taken")
+        third = other.semaphore(name, 2, ttl=600)
+        failure(third.acquire, LockTimeoutError, "all 2 slots are taken")
         with other.lease(30) as lease, pytest.raises(LockTimeoutError):
             other.semaphore(name, 2, lease=lease).acquire(timeout=0.05)
         until(lambda: len(second.contenders()) == 2)  # cleanup may continue in the background
@@ -216,7 +217,7 @@ def test_leaving_a_double_barrier_can_be_canceled(
 def test_double_barrier_survives_crashed_participants(
     client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
-    lonely = client.double_barrier(name, 2, ttl=30)
+    lonely = client.double_barrier(name, 2, ttl=600)
     failure(lonely.enter, LockTimeoutError, "1 of 2 participants")
     until(lambda: client.get_prefix(f"{name}/").count == 0)
     # A participant that never leaves makes the other time out instead of hanging.
