@@ -47,6 +47,13 @@ def consul(address: str, tmp_path: Path) -> Tool:
     return Tool("consul", tmp_path, CONSUL_HTTP_ADDR=address)
 
 
+@pytest.fixture
+def open_port() -> Iterator[int]:
+    """A port on which a TCP check passes. A member refuses to check its own ports."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()[1]
+
+
 def table(output: str) -> dict[str, dict[str, str]]:
     """Parses a table into rows by their first column."""
     header, *rows = (re.split(r"\s{2,}", line.strip()) for line in output.splitlines())
@@ -83,7 +90,7 @@ def test_keys_services_and_locks(consul: Tool, tmp_path: Path) -> None:
     assert "server = true" in consul("info")
 
 
-def test_snapshot(consul: Tool, address: str, members: Registries) -> None:
+def test_snapshot(consul: Tool, address: str, members: Registries, open_port: int) -> None:
     def statuses() -> list[str]:
         return [each["Status"] for each in http_json(address, "health/checks/saved?consistent")[1]]
 
@@ -94,7 +101,7 @@ def test_snapshot(consul: Tool, address: str, members: Registries) -> None:
 
     value = "".join(map(str, range(5_000)))  # large enough for a compressed response
     consul("kv", "put", "saved", value)
-    register(members.cluster.servers[0].http_port)
+    register(open_port)
     index = re.search(r"to index (\d+)", consul("snapshot", "save", "backup.snap"))
     assert index is not None
     assert re.search(rf"Index +{index[1]}\n", consul("snapshot", "inspect", "backup.snap"))
