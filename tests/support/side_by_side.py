@@ -39,6 +39,10 @@ def run(session: pytest.Session) -> bool | None:
     count = session.config.getoption(_FLAG)
     if not count or session.config.option.collectonly or session.testsfailed:
         return None
+    if session.config.option.basetemp:
+        raise pytest.UsageError(
+            f"with {_FLAG}, each worker would clear --basetemp; set TMPDIR instead"
+        )
     parts = [list(items) for _, items in groupby(session.items, _part)]
     waiting = [at for at, part in enumerate(parts) if _waits(part)]
     queues = [_queue(waiting), _queue(sorted({*range(len(parts))} - {*waiting}))]
