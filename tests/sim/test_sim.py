@@ -191,6 +191,13 @@ def test_a_lagging_member_is_forced() -> None:
     assert outcome.ok and outcome.faults["force"], str(outcome)
 
 
+@pytest.mark.slow
+@pytest.mark.sim
+def test_an_overdue_session_may_end_on_a_leader_with_a_faster_clock() -> None:
+    outcome = run_seed(29975571056, "znodes")
+    assert outcome.ok, str(outcome)
+
+
 def test_an_exception_during_a_start_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.sim.process.build_api", lambda *_: 1 / 0)
     outcome = run_seed(6, "short", until_tick=400)

@@ -52,6 +52,7 @@ SUBTREE_COVERAGE: Final = (
 _REGISTERS: Final = ("/a", "/b", "/c")
 _QUEUE: Final = "/queue"
 _FASTEST_CLOCK_PERCENT: Final = 110
+_RENEWAL_NS: Final = 500 * MS
 
 
 class ZooKeeperClients:
@@ -118,6 +119,8 @@ class _Session:
         self._handshake = Exchange("connect", 0, 0, 0)
         self._connected = False
         self._last_sent_ns = 0
+        self._overdue_until_ns = 0
+        """When the first request after a whole timeout of silence has renewed the session."""
         self._pending: deque[Exchange] = deque()
         self._resume: Callable[[Any], None] | None = None
         self._watches: dict[Notification, None] = {}
@@ -276,6 +279,8 @@ class _Session:
         if isinstance(request, str) and request.startswith("auth "):
             xid = zk.AUTH_XID
         exchange = Exchange(request, self._connections, xid, self._world.now_ns)
+        if exchange.sent - self._last_sent_ns > self._timeout_ms * MS:
+            self._overdue_until_ns = exchange.sent + _RENEWAL_NS
         exchange.keeps_alive, self._last_sent_ns = self._keeps_alive_ns(), exchange.sent
         self._history.sent.append(exchange)
         self._pending.append(exchange)
@@ -292,6 +297,9 @@ class _Session:
         the renewal, it must stop responding to a punctual client before the session can expire.
         """
         params, timeout_ns = self._world.params, self._shortest_timeout_ns()
+        # The leader may end an overdue session before a member with a slower clock disconnects it.
+        if self._world.now_ns < self._overdue_until_ns and len(params.clock_rates_percent) > 1:
+            return 0
         # The liveness phase partitions members even in seeds without faults.
         if not params.rates and self._world.now_ns + timeout_ns < params.safety_ns:
             return timeout_ns
