@@ -36,6 +36,8 @@ LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "enc
 MODULES = (
     "kvstore.extensions.consul.app",
     "kvstore.extensions.mesh.component",
+    "kvstore.extensions.mesh.config_cache",
+    "kvstore.extensions.mesh.services.policy_watch",
     "kvstore.security.secret_encryption",
     "kvstore.security.server_tls",
     "kvstore.store.storage.check",
