@@ -120,9 +120,9 @@ def modules() -> Iterator[tuple[str, ast.Module]]:
 
 
 @cache
-def code() -> str:
+def code(top: str = "kvstore") -> str:
     """Returns all source text, for finding names in string literals."""
-    return "\n".join(text_of(path) for path in (ROOT / "kvstore").rglob("*.py"))
+    return "\n".join(text_of(path) for path in (ROOT / top).rglob("*.py"))
 
 
 def bound_names(body: Iterable[ast.stmt]) -> Iterator[str]:
@@ -306,16 +306,17 @@ def test_readme_shows_make_run_and_make_test() -> None:
     assert "make test" in readme
 
 
+@cache
+def is_flag(flag: str) -> bool:
+    forms = f'"{flag}', f'/{flag}"', f'"{flag.lstrip("-")}"'
+    return any(form in code(top) for top in ("kvstore", "benchmarks") for form in forms)
+
+
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_flags_exist(path: Path) -> None:
     text = "\n".join([*spans(path), blocks(path)])
     flags = set(FLAG.findall(text)) - FOREIGN_FLAGS
-    known = code() + "".join(text_of(path) for path in (ROOT / "benchmarks").rglob("*.py"))
-    missing = {
-        flag
-        for flag in flags
-        if not any(form in known for form in (f'"{flag}', f'/{flag}"', f'"{flag.lstrip("-")}"'))
-    }
+    missing = {flag for flag in flags if not is_flag(flag)}
     assert not missing, f"{path.relative_to(ROOT)}: {sorted(missing)}"
 
 
