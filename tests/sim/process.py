@@ -47,6 +47,7 @@ from tests.sim.world import SECOND, World
 from tests.support.apis import build_api
 
 if TYPE_CHECKING:
+    from raft.types import HardState
     from tests.sim.network import SimNetwork
 
 __all__ = ("ZOOKEEPER_PREFIX", "Process")
@@ -160,6 +161,11 @@ class Process:
             start = self._parts().opened.start
             self._recovered = replace(start, base=scan.base, entries=entries)
         return self._recovered
+
+    @property
+    def recovered_hard_state(self) -> HardState:
+        """Unlike `start`, this is available even if an old log segment is corrupt."""
+        return self._parts().opened.start.hard_state
 
     @property
     def session(self) -> DiskSession:

@@ -157,6 +157,10 @@ class StubProcess:
         )
         world.processes[self.name] = self
 
+    @property
+    def recovered_hard_state(self) -> HardState:
+        return self.start.hard_state
+
     def restarted(self) -> None:
         """Simulates a restart that recovers the current log and hard state."""
         self.incarnation += 1

@@ -43,7 +43,7 @@ class MonotonicTermAndVote(Invariant):
         self._promised: dict[int, tuple[int, int]] = {}
 
     def started(self, p: Process) -> None:
-        term, vote = p.start.hard_state[:2]
+        term, vote = p.recovered_hard_state[:2]
         promised_term, promised_vote = self._promised.get(p.member_id, (0, NO_NODE))
         forgot_vote = promised_vote not in (NO_NODE, vote)
         if term < promised_term or (term == promised_term and forgot_vote):
