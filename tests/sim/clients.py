@@ -197,7 +197,7 @@ class Clients:
         while not self.stopped:
             quiet = rng.chance(params.quiet_percent, 100)
             yield Sleep(rng.below(2 * (params.quiet_think_ns if quiet else params.busy_think_ns)))
-            if rng.chance(1, 8) or not process.serving:
+            if rng.chance(1, 8) or not process.serving or process.outdated:
                 process = self.random_process(rng)
             operation = yield from self.request(client, process, self._draw(client, rng, seen))
             _remember(operation.response, seen)

@@ -193,8 +193,16 @@ def test_a_lagging_member_is_forced() -> None:
 
 @pytest.mark.slow
 @pytest.mark.sim
-def test_an_overdue_session_may_end_on_a_leader_with_a_faster_clock() -> None:
-    outcome = run_seed(29975571056, "znodes")
+@pytest.mark.parametrize(
+    ("seed", "profile"),
+    [
+        pytest.param(29975571056, "znodes", id="an overdue session and a fast leader clock"),
+        pytest.param(29975601056, "znodes", id="a restart with a corrupt old segment"),
+        pytest.param(29975601258, "disasters", id="a client of a host that missed the restore"),
+    ],
+)
+def test_correct_behavior_is_not_reported(seed: int, profile: str) -> None:
+    outcome = run_seed(seed, profile)
     assert outcome.ok, str(outcome)
 
 
