@@ -298,7 +298,8 @@ class _Session:
         """
         params, timeout_ns = self._world.params, self._shortest_timeout_ns()
         # The leader may end an overdue session before a member with a slower clock disconnects it.
-        if self._world.now_ns < self._overdue_until_ns and len(params.clock_rates_percent) > 1:
+        rates = {process.clock.rate for process in self._world.processes.values()}
+        if self._world.now_ns < self._overdue_until_ns and len(rates) > 1:
             return 0
         # The liveness phase partitions members even in seeds without faults.
         if not params.rates and self._world.now_ns + timeout_ns < params.safety_ns:
