@@ -23,6 +23,7 @@ from kvstore.store.node.threads import Report, Worker
 from kvstore.store.statemachine import CommandKind
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
+from tests.support import time_limits
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import within_s
 from tests.unit.store.node.nodes import (
@@ -628,8 +629,16 @@ async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
+        files = node.runtime.opened.files
+        copy_store = files.copy_store
+
+        def copy_during_shutdown() -> None:
+            time_limits.until(lambda: node.runtime.swaps._closed, "shutdown reaches the store")
+            copy_store()
+
+        files.copy_store = copy_during_shutdown
         both = [asyncio.ensure_future(node.defragment()) for _ in range(2)]
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.1)
         await node.stop()
         first, second = await asyncio.gather(*both, return_exceptions=True)
         assert first is None
