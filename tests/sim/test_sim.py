@@ -201,7 +201,7 @@ def test_a_lagging_member_is_forced() -> None:
         pytest.param(29975601258, "disasters", id="a client of a host that missed the restore"),
     ],
 )
-def test_correct_behavior_is_not_reported(seed: int, profile: str) -> None:
+def test_seeds_that_failed_a_campaign(seed: int, profile: str) -> None:
     outcome = run_seed(seed, profile)
     assert outcome.ok, str(outcome)
 

@@ -52,7 +52,6 @@ SUBTREE_COVERAGE: Final = (
 _REGISTERS: Final = ("/a", "/b", "/c")
 _QUEUE: Final = "/queue"
 _FASTEST_CLOCK_PERCENT: Final = 110
-_RENEWAL_NS: Final = 500 * MS
 
 
 class ZooKeeperClients:
@@ -119,8 +118,6 @@ class _Session:
         self._handshake = Exchange("connect", 0, 0, 0)
         self._connected = False
         self._last_sent_ns = 0
-        self._overdue_until_ns = 0
-        """When the first request after a whole timeout of silence has renewed the session."""
         self._pending: deque[Exchange] = deque()
         self._resume: Callable[[Any], None] | None = None
         self._watches: dict[Notification, None] = {}
@@ -279,8 +276,6 @@ class _Session:
         if isinstance(request, str) and request.startswith("auth "):
             xid = zk.AUTH_XID
         exchange = Exchange(request, self._connections, xid, self._world.now_ns)
-        if exchange.sent - self._last_sent_ns > self._timeout_ms * MS:
-            self._overdue_until_ns = exchange.sent + _RENEWAL_NS
         exchange.keeps_alive, self._last_sent_ns = self._keeps_alive_ns(), exchange.sent
         self._history.sent.append(exchange)
         self._pending.append(exchange)
@@ -297,10 +292,6 @@ class _Session:
         the renewal, it must stop responding to a punctual client before the session can expire.
         """
         params, timeout_ns = self._world.params, self._shortest_timeout_ns()
-        # The leader may end an overdue session before a member with a slower clock disconnects it.
-        rates = {process.clock.rate for process in self._world.processes.values()}
-        if self._world.now_ns < self._overdue_until_ns and len(rates) > 1:
-            return 0
         # The liveness phase partitions members even in seeds without faults.
         if not params.rates and self._world.now_ns + timeout_ns < params.safety_ns:
             return timeout_ns
