@@ -32,6 +32,7 @@ _DOCKER = "tests/compat/test_docker.py"
 _UPGRADES = "tests/*/test_*_upgrade.py"
 _FORMATS = "tests/process/test_stored_data.py"
 _ETCD = "tests/props/test_machine_against_etcd.py"
+_ZOOKEEPER_SEEDS = "zookeeper or znodes or failed_a_campaign"
 _ENGINE = ("a Docker engine",)
 
 
@@ -74,7 +75,8 @@ STAGES = (
     _differential("zookeeper", "--operations 100000 --members 3", "--security optional"),
     _long("compat", "tests/compat"),
     _long("process", "tests/process"),
-    _long("sim", "tests/sim"),
+    _long("sim", f"tests/sim -k 'not ({_ZOOKEEPER_SEEDS})'"),
+    _long("sim-zookeeper", f"tests/sim -k '{_ZOOKEEPER_SEEDS}'"),
     _long("other", "--ignore=tests/{compat,process,sim}"),
     *map(_nightly, nightly.STAGES),
     *(
