@@ -76,6 +76,8 @@ class Tree:
         self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
         self._enabled = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._catching_up = False
+        """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
         self._security_error = ""
         self._security_retry_at = float("-inf")
 
@@ -209,9 +211,11 @@ class Tree:
             return
         if changes is None:
             self.behind = True
-            task = asyncio.create_task(self._catch_up())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            if not self._catching_up:
+                self._catching_up = True
+                task = asyncio.create_task(self._catch_up())
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
         else:
             self._publish(changes)
             self.revision = changes[-1].revision
@@ -248,12 +252,11 @@ class Tree:
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(_RETRY_S)
+        self._catching_up = False
         self.on_caught_up()
 
     def _replay(self, view: StateView) -> Job[None]:
         """Publishes the changes up to the view's revision."""
-        if not self.behind:
-            return
         complete = False
         try:
             if view.compact_revision <= self.revision:
