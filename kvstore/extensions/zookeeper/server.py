@@ -1,9 +1,9 @@
 """The sessions of one member: delivers their watch events and keeps their leases alive.
 
 A request only marks its session as active. At each tick, the leases of all active sessions are
-renewed in one call to the leader. Pings get their response regardless, so a connection is closed
-if its renewal stays unconfirmed: the client then learns of the danger before its session expires,
-and has time to reach another member.
+renewed in one call to the leader. Only the requests of an overdue session wait for a renewal, so a
+connection is closed if its renewal stays unconfirmed: the client then learns of the danger before
+its session expires, and has time to reach another member.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ class ZooKeeperServer:
         due_at = session.renewal_due_at
         if due_at is None:
             return False
-        if now - session.renewed_at > timeout_s * 2 / 3 and now - due_at > timeout_s / 6:
+        if session.is_overdue(now) and now - due_at > timeout_s / 6:
             session.close("the leader has not confirmed the session")
             return False
         return True

@@ -298,17 +298,37 @@ class Session(Pipeline):
                 self.epoch, self.renewed_at, self.renewal_due_at = result.revision, began, None
                 self._complete(then)
 
-        def renewed(ttl_s: int | None, error: EtcdError | None) -> None:
-            if not ttl_s:
-                self.close(f"cannot renew the session: {error or 'it has expired'}")
-            elif not self.closed:
-                self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
+        def propose() -> None:
+            self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
 
         self._busy = True
         if self._resumes:
-            self._node.lease_keep_alive(self.id, renewed, permitted=True)
+            self._renew(propose)
         else:
-            self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
+            propose()
+
+    # ---- the lease -------------------------------------------------------------------------
+
+    def is_overdue(self, now: float) -> bool:
+        """Returns whether the last confirmed renewal is so old that the session may soon expire."""
+        return now - self.renewed_at > self.timeout_ms / 1000 * 2 / 3
+
+    def _renew(self, then: Callable[[], None]) -> None:
+        """Renews the lease without waiting for the server's next tick."""
+        began = self._node.clock()
+
+        def done(ttl_s: int | None, error: EtcdError | None) -> None:
+            if not ttl_s:
+                self.close(f"cannot renew the session: {error or 'it has expired'}")
+            elif not self.closed:
+                self.renewed_at = max(self.renewed_at, began)
+                then()
+
+        self._node.lease_keep_alive(self.id, done, permitted=True)
+
+    def _continue(self) -> None:
+        self._busy = False
+        self.process()
 
     # ---- steps -----------------------------------------------------------------------------
 
@@ -317,6 +337,10 @@ class Session(Pipeline):
         kind, client = type(request), self.client
         if not self.epoch and client.may_read and kind is not AddAuth:
             self._take_over(lambda: None)
+        elif self.is_overdue(self._node.clock()) and self.epoch and client.may_read:
+            # The client would conclude from a response that it has another timeout.
+            self._busy = True
+            self._renew(self._continue)
         elif kind is AddAuth:
             self._spawn(self._add_auth(request))
         elif kind is Sasl:

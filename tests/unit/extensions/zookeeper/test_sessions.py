@@ -229,6 +229,31 @@ async def test_events_of_a_large_commit_precede_its_response(
         assert len(listing.texts()) == 6
 
 
+@pytest.mark.patches
+@on_leaping_loop
+async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree, client = server.tree, await FakeClient(server).connect()
+        await client.call(zk.add_persistent_watch("/", recursive=True))
+        monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
+        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        paths = ["/a", "/b", "/c"]
+        unwritten, read = paths[1:], tree.node.read_async
+
+        async def read_then_commit(start: Any, **options: Any) -> Any:
+            result = await read(start, **options)
+            if start == tree._replay and unwritten:
+                await tree.write([Create(unwritten.pop(0))])
+            return result
+
+        with patch.object(tree.node, "read_async", read_then_commit):
+            await tree.write([Create(paths[0])])
+            assert [event_of(each)[1] for each in await client.receive(3)] == paths
+            assert (await client.call(zk.get_data(paths[-1]))).error == 0
+
+
 @pytest.mark.parametrize("changed", [False, True])
 @pytest.mark.patches
 @on_leaping_loop
@@ -400,6 +425,26 @@ async def test_a_session_lasts_its_timeout_after_a_reconnect_or_a_request(tmp_pa
             await asyncio.sleep(3.5)
             client = await FakeClient(server).connect(4000, first)
             assert client.connected == first
+
+
+@pytest.mark.parametrize("partitioned", [False, True])
+@on_leaping_loop
+async def test_a_late_request_is_answered_only_if_it_renews_the_session(
+    tmp_path: Path, partitioned: bool
+) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (_, follower, _)):
+        client = await FakeClient(follower).connect(10_000)
+        await asyncio.sleep(9)
+        if partitioned:
+            nodes.network.isolate(follower.tree.node.member_id)
+        client.pipeline(zk.PING, zk.get_data("/"))
+        await until(lambda: client.closed or len(client.frames) == 2, 3)
+        assert (client.closed, len(client.frames)) == ((True, 0) if partitioned else (False, 2))
+        if not partitioned:
+            client.frames.clear()
+            await asyncio.sleep(9)
+            assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
+            await until(lambda: not follower.tree.node.machine.leases, 13)
 
 
 @on_leaping_loop
