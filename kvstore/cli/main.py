@@ -18,6 +18,7 @@ from kvstore.cli.options import (
     command_line_globals,
     expand,
     no_such_command,
+    normalize_flags,
     with_exit_code,
 )
 
@@ -60,7 +61,7 @@ class LazyGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, normalize_flags(ctx, args))
         except click.UsageError as error:
             raise with_exit_code(error, BAD_ARGS) from None
 

@@ -261,6 +261,42 @@ def prefix_options(subject: str, side: str = "") -> Decorator:
     )
 
 
+def normalize_flags(ctx: click.Context, args: list[str]) -> list[str]:
+    """Translates pflag's syntax to click's. Values and a subcommand's arguments stay as typed."""
+    params = ctx.command.get_params(ctx)
+    options = {name: it for it in params if isinstance(it, click.Option) for name in it.opts}
+    result: list[str] = []
+    pending: click.Option | None = None
+    for position, arg in enumerate(args):
+        is_flag = arg.startswith("-") and arg != "-"
+        # An option with a `flag_value` does not require a value.
+        if pending is not None and not (is_flag and isinstance(pending.flag_value, str)):
+            result.append(arg)
+            pending = None
+        elif arg == "--" or not (is_flag or ctx.allow_interspersed_args):
+            return result + args[position:]
+        else:
+            result += _normalize_flag(arg, options)
+            pending = options[arg] if arg in options and not options[arg].is_flag else None
+    return result
+
+
+def _normalize_flag(arg: str, options: Mapping[str, click.Option]) -> list[str]:
+    name, mark, value = arg.partition("=")
+    if name not in options and arg[:2] in options and not options[arg[:2]].is_flag:
+        name, mark, value = arg[:2], "=", arg[2:]
+    if (option := options.get(name)) is None:
+        return [arg]
+    if not name.startswith("--"):
+        # For each short flag, click would first compute spelling suggestions.
+        name = max(option.opts, key=len)
+    if option.is_flag and value.lower() in ("true", "1", "t"):
+        return [name]
+    if option.is_flag and value.lower() in ("false", "0", "f"):
+        return option.secondary_opts[:1]
+    return [name + mark + value]
+
+
 class _GoFlags(click.Command):
     """A command that parses its arguments like Go's pflag."""
 
@@ -283,31 +319,9 @@ class _GoFlags(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, self._normalize(args))
+            return super().parse_args(ctx, normalize_flags(ctx, args))
         except click.UsageError as error:
             raise with_exit_code(error, self.usage_exit_code) from None
-
-    def _normalize(self, args: list[str]) -> list[str]:
-        switches = {
-            name: option.secondary_opts
-            for option in self.params
-            if isinstance(option, click.Option) and option.is_flag
-            for name in option.opts
-        }
-        result: list[str] = []
-        for position, arg in enumerate(args):
-            if arg == "--":
-                return result + args[position:]
-            name, mark, value = arg.partition("=")
-            if mark and name in switches and value.lower() in ("true", "1", "t"):
-                result.append(name)
-            elif mark and name in switches and value.lower() in ("false", "0", "f"):
-                result += switches[name][:1]
-            elif arg.startswith("-w="):
-                result.append("-w" + arg[3:])
-            else:
-                result.append(arg)
-        return result
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         hidden = _old_names(self.params)

@@ -38,6 +38,8 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     [
         ["--endpoints=x:1", "-w", "json", "--hex", "get", "k", "--prefix"],
         ["get", "k", "--prefix=true", "--endpoints", "x:1", "-w=json", "--hex=true"],
+        ["-w=json", "--hex=true", "--debug=false", "get", "k", "--prefix", "--endpoints=x:1"],
+        ["--endpoints", "x:1", "--insecure-transport", "-w=json", "get", "k", "--prefix", "--hex"],
         ["-wjson", "get", "--prefix", "--keys-only=false", "k", "--endpoints=x:1", "--hex"],
         ["--endpoints=y:2", "get", "--endpoints=x:1", "k", "--prefix", "-w", "json", "--hex"],
     ],
@@ -50,6 +52,22 @@ def test_global_flags_may_appear_anywhere_and_the_last_wins(
     assert (values["endpoints"], values["write_out"], values["hex"]) == ("x:1", "json", True)
     assert (values["args"], values["prefix"], values["keys_only"]) == (("k",), True, False)
     assert (values["command_timeout"], values["insecure_transport"]) == (5.0, True)
+
+
+@pytest.mark.parametrize("value", ["-w=5", "--debug=true", "--debug=false", "--", "-h"])
+@pytest.mark.parametrize("position", [0, 1, 2])
+def test_a_value_that_resembles_a_flag_stays_as_typed(
+    seen: list[dict[str, Any]], value: str, position: int
+) -> None:
+    argv = ["lease", "list"]
+    argv[position:position] = ["--password", value, "-w=json"]
+    assert run(*argv).exit_code == 0
+    assert (seen[0]["password"], seen[0]["write_out"], seen[0]["debug"]) == (value, "json", False)
+
+
+def test_an_empty_value_does_not_consume_the_next_argument(seen: list[dict[str, Any]]) -> None:
+    run("get", "-w=", "k")
+    assert (seen[0]["write_out"], seen[0]["args"]) == ("", ("k",))
 
 
 def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> None:
