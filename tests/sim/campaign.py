@@ -20,6 +20,7 @@ from tests.sim.params import (
     EDGE_KINDS,
     FAULT_KINDS,
     MEMBERSHIP_KINDS,
+    MIN_SUCCESSFUL_OPERATIONS,
     SHORT_DISKS,
     STALL_KINDS,
 )
@@ -30,21 +31,6 @@ from tests.sim.zookeeper_clients import COVERAGE, SUBTREE_COVERAGE
 
 __all__ = ("Campaign", "campaign")
 
-_MIN_SUCCESSFUL_OPERATIONS: Final = {
-    "long": 20,
-    "short": 8,
-    "users": 20,
-    "edges": 8,
-    "disasters": 50,
-    "stalls": 8,
-    "throttled": 8,
-    "growth": 8,
-    "learners": 8,
-    "membership": 8,
-    "zookeeper": 8,
-    "znodes": 8,
-}
-"""Minimum number of successful operations per profile. A seed with fewer is void."""
 _DISK_KINDS: Final = (
     "disk: kill",
     "disk: bit flipped",
@@ -135,7 +121,7 @@ class Campaign:
     @property
     def void(self) -> list[SeedOutcome]:
         """The seeds with too few successful operations to be meaningful."""
-        minimum = _MIN_SUCCESSFUL_OPERATIONS.get(self.profile, 0)
+        minimum = MIN_SUCCESSFUL_OPERATIONS.get(self.profile, 0)
         return [each for each in self.outcomes if each.ok and each.succeeded < minimum]
 
     @property

@@ -1,7 +1,8 @@
 """Injects corruption at rest: flipped bits and lost sectors.
 
 With `within_atlas`, a member is corrupted only if a quorum of intact members has all its entries on
-disk. Other seeds may corrupt any member. The corruption is always detectable by checksums.
+disk. Other seeds may corrupt any member once enough operations have succeeded, because the cluster
+may never recover. The corruption is always detectable by checksums.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from kvstore.store.storage.limits import SECTOR_BYTES
+from tests.sim.clients import Recorder
 from tests.sim.cluster import Cluster
+from tests.sim.params import MIN_SUCCESSFUL_OPERATIONS
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 
@@ -20,7 +23,8 @@ __all__ = ("Corruptor",)
 class Corruptor:
     """Selects members to corrupt and corrupts their files."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
+        self._recorder = recorder
         self.cluster = cluster
         self.corrupted: dict[str, None] = {}
         """Hosts whose disks have lost data."""
@@ -36,7 +40,9 @@ class Corruptor:
         disk."""
         if victim.needs_replacement:
             return False
-        if not self.cluster.params.within_atlas:
+        params = self.cluster.params
+        minimum = MIN_SUCCESSFUL_OPERATIONS.get(params.profile, 0)
+        if not params.within_atlas and self._recorder.succeeded >= minimum:
             return True
         hosts = {m.id: self.cluster.of_member(m.id) for m in self.cluster.members().values()}
         own = hosts.get(victim.member_id)

@@ -94,7 +94,7 @@ class Faults:
         """Hosts whose members have been removed."""
         self._undo: dict[int, Callable[[], None]] = {}
         self._undone = 0
-        self._decay = Corruptor(cluster)
+        self._decay = Corruptor(cluster, operator.clients.recorder)
         self._hardware = Hardware(self)
         for decision in decisions:
             if decision.number not in skipped:

@@ -43,7 +43,7 @@ class Operator:
         """Called once with the next learner that is about to be promoted."""
         self.after_removal: Callable[[], None] | None = None
         """Called once after the next member removal."""
-        self._clients = clients
+        self.clients = clients
         self._rng = cluster.world.prng.fork("operator")
         run_script(cluster.world, clients.client_network, self._work())
 

@@ -26,6 +26,7 @@ __all__ = (
     "FAULT_KINDS",
     "MEMBERSHIP_KINDS",
     "MIN_FREE_BYTES",
+    "MIN_SUCCESSFUL_OPERATIONS",
     "PROFILES",
     "SHORT_DISKS",
     "STALL_KINDS",
@@ -35,6 +36,21 @@ __all__ = (
     "overridden",
 )
 
+MIN_SUCCESSFUL_OPERATIONS: Final = {
+    "long": 20,
+    "short": 8,
+    "users": 20,
+    "edges": 8,
+    "disasters": 50,
+    "stalls": 8,
+    "throttled": 8,
+    "growth": 8,
+    "learners": 8,
+    "membership": 8,
+    "zookeeper": 8,
+    "znodes": 8,
+}
+"""Minimum number of successful operations per profile. A seed with fewer is void."""
 PROFILES: Final = {
     "long": 20_000,
     "short": 2_000,

@@ -199,11 +199,13 @@ def test_a_lagging_member_is_forced() -> None:
         pytest.param(29975571056, "znodes", id="an overdue session and a fast leader clock"),
         pytest.param(29975601056, "znodes", id="a restart with a corrupt old segment"),
         pytest.param(29975601258, "disasters", id="a client of a host that missed the restore"),
+        pytest.param(29975651416, "zookeeper", id="a majority corrupted in the first seconds"),
     ],
 )
 def test_seeds_that_failed_a_campaign(seed: int, profile: str) -> None:
     outcome = run_seed(seed, profile)
     assert outcome.ok, str(outcome)
+    assert not Campaign(profile, [outcome]).void, str(outcome)
 
 
 def test_an_exception_during_a_start_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
