@@ -337,7 +337,12 @@ class Session(Pipeline):
         kind, client = type(request), self.client
         if not self.epoch and client.may_read and kind is not AddAuth:
             self._take_over(lambda: None)
-        elif self.is_overdue(self._node.clock()) and self.epoch and client.may_read:
+        elif (
+            self.is_overdue(self._node.clock())
+            and self.epoch
+            and client.may_read
+            and kind is not CloseSession
+        ):
             # The client would conclude from a response that it has another timeout.
             self._busy = True
             self._renew(self._continue)

@@ -448,6 +448,17 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
 
 
 @on_leaping_loop
+async def test_a_late_close_takes_effect_if_the_client_disconnects_at_once(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (_, (_, follower, _)):
+        client = await FakeClient(follower).connect(10_000)
+        await asyncio.sleep(7.5)
+        assert client.connected.session in follower.tree.node.machine.leases
+        client.pipeline(zk.CLOSE)
+        client.session.connection_lost()
+        await until(lambda: not follower.tree.node.machine.leases, 2)
+
+
+@on_leaping_loop
 async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
