@@ -276,6 +276,8 @@ def normalize_flags(ctx: click.Context, args: list[str]) -> list[str]:
         elif arg == "--" or not (is_flag or ctx.allow_interspersed_args):
             return result + args[position:]
         else:
+            if pending is not None:
+                result[-1] += f"={pending.flag_value}"
             result += _normalize_flag(arg, options)
             pending = options[arg] if arg in options and not options[arg].is_flag else None
     return result

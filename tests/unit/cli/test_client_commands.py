@@ -70,6 +70,11 @@ def test_an_empty_value_does_not_consume_the_next_argument(seen: list[dict[str, 
     assert (seen[0]["write_out"], seen[0]["args"]) == ("", ("k",))
 
 
+def test_a_disabled_flag_ends_an_option_without_a_value(seen: list[dict[str, Any]]) -> None:
+    run("get", "--insecure-transport", "--debug=false", "k")
+    assert (seen[0]["insecure_transport"], seen[0]["args"]) == (True, ("k",))
+
+
 def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> None:
     environment = {"KVSTORE_ENDPOINTS": "e:1", "KVSTORE_COMMAND_TIMEOUT": "1m30s"}
     run("get", "k", env=environment)
