@@ -211,6 +211,8 @@ class Http2Client:
                 raise NotProcessedError(self.goaway)
 
     def _on_stream_frame(self, kind: int, flags: int, payload: bytes) -> None:
+        if kind == _HEADERS and self._responded and not flags & _END_STREAM:
+            raise _protocol_error("trailers do not end the stream")  # RFC 9113, section 8.1
         self._responded |= kind in (_DATA, _HEADERS)
         if kind == _DATA:
             self._consumed += len(payload)
