@@ -263,24 +263,31 @@ def prefix_options(subject: str, side: str = "") -> Decorator:
 
 def normalize_flags(ctx: click.Context, args: list[str]) -> list[str]:
     """Translates pflag's syntax to click's. Values and a subcommand's arguments stay as typed."""
-    params = ctx.command.get_params(ctx)
-    options = {name: it for it in params if isinstance(it, click.Option) for name in it.opts}
-    result: list[str] = []
+    params = [it for it in ctx.command.get_params(ctx) if isinstance(it, click.Option)]
+    options = {name: it for it in params for name in it.opts}
+    # A flag without a negative form is keyed by its option, so that `=false` can replace it.
+    result: dict[object, list[str]] = {}
     pending: click.Option | None = None
     for position, arg in enumerate(args):
         is_flag = arg.startswith("-") and arg != "-"
         # An option with a `flag_value` does not require a value.
         if pending is not None and not (is_flag and isinstance(pending.flag_value, str)):
-            result.append(arg)
+            result[position] = [arg]
             pending = None
         elif arg == "--" or not (is_flag or ctx.allow_interspersed_args):
-            return result + args[position:]
+            result[position] = args[position:]
+            break
         else:
             if pending is not None:
-                result[-1] += f"={pending.flag_value}"
-            result += _normalize_flag(arg, options)
+                result[position - 1][0] += f"={pending.flag_value}"
+            option, words = options.get(arg.partition("=")[0]), _normalize_flag(arg, options)
+            is_switch = option and option.is_flag and not option.secondary_opts
+            result[option if is_switch else position] = words
+            if isinstance(option, GlobalOption) and not words:
+                # Overrides the environment, and the same flag before the command.
+                ctx.meta.setdefault(_META, {})[option.name] = False
             pending = options[arg] if arg in options and not options[arg].is_flag else None
-    return result
+    return [word for words in result.values() for word in words]
 
 
 def _normalize_flag(arg: str, options: Mapping[str, click.Option]) -> list[str]:

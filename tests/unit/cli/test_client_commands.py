@@ -75,6 +75,26 @@ def test_a_disabled_flag_ends_an_option_without_a_value(seen: list[dict[str, Any
     assert (seen[0]["insecure_transport"], seen[0]["args"]) == (True, ("k",))
 
 
+@pytest.mark.parametrize(
+    ("line", "name", "expected"),
+    [
+        ("del k --prefix --prefix=false", "prefix", False),
+        ("del k --prefix=false --prefix", "prefix", True),
+        ("--hex get k --hex=false", "hex", False),
+        ("--hex=false get k --hex", "hex", True),
+        ("get k --hex=false --hex", "hex", True),
+        ("get k", "insecure_skip_tls_verify", True),
+        ("get k --insecure-skip-tls-verify=false", "insecure_skip_tls_verify", False),
+        ("--insecure-skip-tls-verify=false get k", "insecure_skip_tls_verify", False),
+    ],
+)
+def test_the_last_value_of_a_boolean_flag_wins(
+    seen: list[dict[str, Any]], line: str, name: str, expected: bool
+) -> None:
+    run(*line.split(), env={"KVSTORE_INSECURE_SKIP_TLS_VERIFY": "true"})
+    assert seen[0][name] is expected
+
+
 def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> None:
     environment = {"KVSTORE_ENDPOINTS": "e:1", "KVSTORE_COMMAND_TIMEOUT": "1m30s"}
     run("get", "k", env=environment)
