@@ -18,7 +18,7 @@ from kvstore.store.node.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from tests.unit.registry.cluster import Observer, payment, registry_cluster
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 
 def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
@@ -66,7 +66,7 @@ class ManualNode:
         done(BatchResult(place, [BatchOutcome(BatchFailure.NONE, place)] * len(keys)), None)
 
 
-@on_leaping_loop
+@in_simulated_time
 async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
     node = ManualNode()
     batcher = WriteBatcher(cast("Node", node))
