@@ -282,7 +282,8 @@ def normalize_flags(ctx: click.Context, args: list[str]) -> list[str]:
                 result[position - 1][0] += f"={pending.flag_value}"
             option, words = options.get(arg.partition("=")[0]), _normalize_flag(arg, options)
             is_switch = option and option.is_flag and not option.secondary_opts
-            result[option if is_switch else position] = words
+            # An invalid value is never replaced, so that click rejects it.
+            result[option if is_switch and "=" not in "".join(words) else position] = words
             if isinstance(option, GlobalOption) and not words:
                 # Overrides the environment, and the same flag before the command.
                 ctx.meta.setdefault(_META, {})[option.name] = False

@@ -95,6 +95,16 @@ def test_the_last_value_of_a_boolean_flag_wins(
     assert seen[0][name] is expected
 
 
+@pytest.mark.parametrize("invalid", ["--prefix=no", "--prefix="])
+@pytest.mark.parametrize("valid", ["--prefix", "--prefix=false"])
+def test_a_valid_boolean_does_not_hide_an_invalid_one(
+    seen: list[dict[str, Any]], invalid: str, valid: str
+) -> None:
+    assert run("del", "k", invalid, valid).exit_code == 128
+    assert run("del", "k", valid, invalid).exit_code == 128
+    assert not seen
+
+
 def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> None:
     environment = {"KVSTORE_ENDPOINTS": "e:1", "KVSTORE_COMMAND_TIMEOUT": "1m30s"}
     run("get", "k", env=environment)
