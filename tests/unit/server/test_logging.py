@@ -10,8 +10,9 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import pytest
 
@@ -25,6 +26,7 @@ from kvstore.server.logging import (
     start_logging,
 )
 from tests.support.builds import on_path
+from tests.support.time_limits import until
 
 
 @pytest.fixture(autouse=True)
@@ -209,48 +211,46 @@ def test_logging_continues_if_rotation_fails(
     )
 
 
-def test_stalled_reader_never_blocks_the_caller() -> None:
+@contextmanager
+def stalled_writer(received: bytearray, *other_outputs: IO[str]) -> Iterator[LogWriter]:
+    """Yields a writer whose first output is a pipe that is read into `received` only on exit."""
     reading, writing = os.pipe()
-    received = bytearray()
 
     def drain() -> None:
         while chunk := os.read(reading, 1 << 20):
             received.extend(chunk)
+        os.close(reading)
 
     reader = threading.Thread(target=drain)
     with os.fdopen(writing, "w") as stalled:
-        writer = LogWriter([stalled], JsonFormatter())
+        writer = LogWriter([stalled, *other_outputs], JsonFormatter())
+        try:
+            yield writer
+        finally:
+            # Closing the file waits for the blocked write, and no signal interrupts that wait.
+            reader.start()
+            writer.stop(wait_s=10)
+    reader.join(10)
+
+
+def test_stalled_reader_never_blocks_the_caller() -> None:
+    received = bytearray()
+    with stalled_writer(received) as writer:
         for _ in range(QUEUE_RECORDS + 2_000):
             writer.emit(record("x" * 50))
         writer.stop(wait_s=0.05)  # times out, because the pipe is not being read
-        reader.start()
-        writer.stop(wait_s=10)
-    reader.join(10)
-    os.close(reading)
     lines = received.decode().splitlines()
     assert sum("log records were dropped" in line for line in lines) >= 1
     assert QUEUE_RECORDS <= len(lines) < QUEUE_RECORDS + 2_000
 
 
 def test_blocked_output_does_not_affect_the_others(tmp_path: Path) -> None:
-    reading, writing = os.pipe()
     path = tmp_path / "sound.log"
-
-    def drain() -> None:
-        while os.read(reading, 1 << 20):
-            pass
-
-    reader = threading.Thread(target=drain)
-    with os.fdopen(writing, "w") as stalled, path.open("w") as sound:
-        writer = LogWriter([stalled, sound], JsonFormatter())
+    with path.open("w") as sound, stalled_writer(bytearray(), sound) as writer:
         for _ in range(2_000):
             writer.emit(record("x" * 50))
         writer.stop(wait_s=0.5)
-        assert len(path.read_text().splitlines()) == 2_000
-        reader.start()  # unblocks the writer thread
-        writer.stop()
-    reader.join(10)
-    os.close(reading)
+        until(lambda: len(path.read_text().splitlines()) == 2_000, "every record is in the file")
 
 
 def test_moved_file_is_reopened(tmp_path: Path) -> None:
