@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -221,7 +222,9 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
 def test_failed_acquire_leaves_no_keys_or_leases(
     kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
-    leases = set(client.leases().ids)
+    for earlier in client.leases().ids:  # other tests leave leases that can expire at any time
+        with suppress(LeaseNotFoundError):
+            client.lease_revoke(earlier)
     blocker = "write_lock" if kind == "read_lock" else kind
     keys = lambda: client.get_prefix(f"{name}/").count  # noqa: E731
     with make(client, blocker, name, ttl=30, identifier="first"):
@@ -243,7 +246,7 @@ def test_failed_acquire_leaves_no_keys_or_leases(
                 done.result(5)
             assert keys() == inside
             assert not given.lost
-    until(lambda: set(client.leases().ids) == leases)
+    until(lambda: not client.leases().ids)
 
 
 def test_timeout_error_names_the_predecessor(client: Any, name: str) -> None:
