@@ -67,7 +67,7 @@ async def test_concurrent_writes_stop_at_the_quota(
         assert 0 <= excess_mib(members[0]) < 3.5
 
 
-@on_leaping_loop
+@in_simulated_time
 async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", quota_bytes=4 * MIB) as nodes:
         members = list(nodes.by_name.values())
