@@ -26,7 +26,6 @@ from kvstore.server.logging import (
     start_logging,
 )
 from tests.support.builds import on_path
-from tests.support.time_limits import until
 
 
 @pytest.fixture(autouse=True)
@@ -250,7 +249,7 @@ def test_blocked_output_does_not_affect_the_others(tmp_path: Path) -> None:
         for _ in range(2_000):
             writer.emit(record("x" * 50))
         writer.stop(wait_s=0.5)
-        until(lambda: len(path.read_text().splitlines()) == 2_000, "every record is in the file")
+        assert len(path.read_text().splitlines()) == 2_000
 
 
 def test_moved_file_is_reopened(tmp_path: Path) -> None:

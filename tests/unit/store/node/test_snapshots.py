@@ -17,7 +17,7 @@ from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.unit.store.node.nodes import forget_log, put, running, until
-from tests.unit.store.node.on_loop import in_simulated_time, on_loop
+from tests.unit.store.node.on_loop import on_loop
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
@@ -28,7 +28,7 @@ def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 0.02)
 
 
-@in_simulated_time
+@on_loop
 async def test_every_member_compacts_its_log_after_a_snapshot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
