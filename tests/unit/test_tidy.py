@@ -105,6 +105,7 @@ def cached_trees():
     slow."""
     gc.disable()
     yield
+    nodes_of.cache_clear()
     tree_of.cache_clear()
     gc.enable()
 
@@ -114,8 +115,13 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text())
 
 
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(tree_of(path)))
+
+
 def imports_of(path: Path) -> Iterator[tuple[int, str]]:
-    for node in ast.walk(tree_of(path)):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -164,7 +170,7 @@ def test_listeners_are_opened_in_one_module() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno}: {node.attr}"
         for path in sources("kvstore")
         if path != ROOT / "kvstore/base/listeners.py" and "client" not in path.parts
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.Attribute) and node.attr in SERVERS
     ]
     assert not used, "\n".join(used)
@@ -179,7 +185,7 @@ def test_request_bodies_are_read_in_one_module() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
         for path in sources("kvstore/frontends", "kvstore/extensions")
         if path.name != "bodies.py" and not {"grpc", "services", "agent"} & set(path.parts)
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.Attribute)
         and node.attr in BODIES
         and ast.unparse(node.value).rpartition(".")[2] in ("request", "_request")
@@ -279,7 +285,7 @@ def test_functions_have_limited_length() -> None:
     long = [
         f"{path.relative_to(ROOT)}: {node.name} ({node.end_lineno - node.lineno + 1} lines)"
         for path in sources("raft", "kvstore")
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.end_lineno is not None
         and node.end_lineno - node.lineno + 1 > FUNCTION_LINES_MAX
