@@ -68,6 +68,7 @@ def _differential(name: str, options: str, secured: str) -> Stage:
 STAGES = (
     Stage("ci", 'git clone -q . "$STATE/clone"; "$STATE/clone/.ci/run"; rm -rf "$STATE/clone"'),
     Stage("workflows", "actionlint"),
+    Stage("compiled", 'git clone -q . "$STATE/clone"; CC=gcc make -C "$STATE/clone" test-compiled'),
     _pytest("upgrades", _UPGRADES),
     _pytest("formats", _FORMATS),
     _pytest("etcd-differential", _ETCD),
