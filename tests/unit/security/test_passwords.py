@@ -7,6 +7,7 @@ import base64
 import gc
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -35,6 +36,9 @@ async def test_only_correct_password_matches() -> None:
 
 @on_loop
 async def test_sources_share_threads_fairly_and_floods_are_rejected() -> None:
+    # With one thread, jobs finish in the order of their dispatch, even if the host preempts one.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    await module._load_bcrypt()
     passwords = Passwords(4)
     done: list[str] = []
 
