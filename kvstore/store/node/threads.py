@@ -57,10 +57,10 @@ class ThreadWorker:
         return await future
 
     async def close(self) -> None:
-        finished = self._loop.create_future()
-        self.submit(lambda: None, lambda _value, _error: finished.set_result(None))
-        await finished
-        self._jobs.put(None)
+        try:
+            await self.run(lambda: None)
+        finally:
+            self._jobs.put(None)
 
     def _work(self) -> None:
         while (item := self._jobs.get()) is not None:
