@@ -21,7 +21,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.servers import READY, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import READY, Server, make_cluster
 
 CONNECT_BATCH = 100
 """The number of connections opened concurrently."""

@@ -21,7 +21,8 @@ import tempfile
 from pathlib import Path
 
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 
 BASELINE = "import click, socket"
 COMMANDS = ("put greeting hello", "get greeting", "del greeting", "service get payment")

@@ -36,7 +36,8 @@ import grpc
 
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 
 NAMES = 10_000
 WINDOW = 64

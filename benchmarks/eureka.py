@@ -24,7 +24,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 
 INTERVAL_S = 30.0
 SETTLED_S = 185.0

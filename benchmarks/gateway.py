@@ -21,7 +21,8 @@ from benchmarks.mesh import PROGRAM, Caller, await_up
 from benchmarks.registry.harness import percentile
 from kvstore.client import Client, gateway
 from tests.support.agents import GatewayAgent
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 ROUNDS = 10

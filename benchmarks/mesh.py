@@ -35,7 +35,8 @@ from benchmarks.registry.harness import cpu_s, percentile
 from kvstore.client import Client
 from kvstore.extensions.mesh.agent.transparent.enter import CLONE_NEWNET
 from tests.support.agents import Agent
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 ROUNDS = 10

@@ -27,7 +27,8 @@ from benchmarks.generator.transport import ConnectionSettings
 from benchmarks.security import Security
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
-from tests.support.servers import Cluster, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, Server, make_cluster
 
 __all__ = (
     "FLAGS", "Kind", "Side", "StoreError", "environment", "generate", "kinds", "memory_mb",

@@ -36,7 +36,8 @@ from benchmarks.registry.harness import Report, cpu_s, memory_mb, milliseconds, 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
 from tests.support.envoys import Envoy
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 
 HOT_ENDPOINTS = f"|{HOT}.default".encode()
 CALLS = 5

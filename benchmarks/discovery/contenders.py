@@ -20,7 +20,8 @@ from benchmarks.comparison.processes import InvalidRunError, Program
 from benchmarks.comparison.session import pids_of
 from benchmarks.discovery.catalog import Catalog, EtcdCatalog, call, name_of
 from benchmarks.sides import Kind, Side
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 
 __all__ = ("CONSUL", "COREDNS", "Contender", "consul", "coredns", "kvstore")
 

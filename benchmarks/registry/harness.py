@@ -16,7 +16,8 @@ import grpc.aio
 
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
-from tests.support.servers import Cluster, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, Server, make_cluster
 
 __all__ = (
     "REGISTRY",

@@ -35,7 +35,8 @@ from benchmarks.requests.loads import (
 from benchmarks.requests.targets import FLAGS, Members, Row, Target, measure
 from benchmarks.security import CREDENTIALS
 from kvstore.pb import registry_pb2 as pb
-from tests.support.servers import Cluster, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 
 _TTL_S = 86400
 _SERVE = """

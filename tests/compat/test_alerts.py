@@ -29,8 +29,9 @@ from tests.support.monitoring import (
     prometheus,
     set_targets,
 )
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -26,8 +26,8 @@ from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.gateways import gateway_metadata
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
-from tests.support.servers import free_ports
 
 pytestmark = pytest.mark.compat
 

@@ -14,7 +14,8 @@ import dns.resolver
 import pytest
 
 from kvstore.client import Client
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import leader_of, started
 from tests.support.time_limits import until
 from tests.support.tools import require

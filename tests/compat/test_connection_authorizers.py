@@ -19,8 +19,8 @@ from kvstore.model.instances import Instance
 from tests.compat.test_authorizers import AuthorizationServer
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.gateways import gateway_metadata
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
+from tests.support.ports import free_ports
 from tests.support.real_consul import ANONYMOUS
 from tests.support.registries import enable_authentication, registries
-from tests.support.servers import free_ports
 from tests.support.third_party import BUILD_CACHE, build
 from tests.support.time_limits import until
 

@@ -17,9 +17,10 @@ from kvstore.client import Client, users
 from tests.compat.consul_differential.pair import Side
 from tests.support.builds import environment
 from tests.support.hashicorp import http_json
+from tests.support.ports import free_ports
 from tests.support.real_consul import ANONYMOUS, MANAGEMENT_TOKEN, real_consul, with_acls
 from tests.support.registries import enable_authentication
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import started
 from tests.support.time_limits import until
 from tests.support.tools import require

@@ -19,8 +19,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.ports import free_ports
 from tests.support.real_consul import real_consul
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

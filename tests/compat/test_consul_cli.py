@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
+from tests.support.ports import free_ports
 from tests.support.real_consul import real_consul
 from tests.support.registries import Registries, registries
-from tests.support.servers import Server, free_ports
+from tests.support.servers import Server
 from tests.support.third_party import leader_of
 from tests.support.time_limits import until
 from tests.support.tools import require

@@ -22,9 +22,9 @@ import pytest
 
 from tests.compat.test_spring_boot import application, consul_settings
 from tests.support.hashicorp import Tool, http_json
+from tests.support.ports import free_ports
 from tests.support.real_consul import MANAGEMENT_TOKEN, RealConsul, real_consul, with_acls
 from tests.support.registries import enable_authentication, registries
-from tests.support.servers import free_ports
 from tests.support.third_party import kill_the_leader, started
 from tests.support.time_limits import until
 from tests.support.tools import require

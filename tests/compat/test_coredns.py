@@ -15,7 +15,8 @@ import dns.query
 import pytest
 
 from kvstore.client import Client
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import build_go, kill_the_leader
 from tests.support.time_limits import until
 

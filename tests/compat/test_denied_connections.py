@@ -13,7 +13,8 @@ import pytest
 from kvstore.client import Client, mesh
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import Agent
-from tests.support.servers import Cluster, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]

@@ -14,7 +14,8 @@ import pytest
 
 from tests.support.both_transports import run_direct, run_grpcio, same
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import KVSTORE, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import KVSTORE, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -14,7 +14,7 @@ import pytest
 from tests.support.both_transports import run_direct, same
 from tests.support.envoys import envoy
 from tests.support.member_thread import MemberThread, member_thread
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -14,8 +14,9 @@ import dns.resolver
 import dns.reversename
 import pytest
 
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -30,8 +30,8 @@ from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.grpc_apps import Shop, buy
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 

@@ -24,8 +24,8 @@ from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import ZONE, gateway_metadata
 from tests.support.grpc_apps import Shop, buy
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 

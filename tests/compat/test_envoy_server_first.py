@@ -15,8 +15,8 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.policies import Policies
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import Envoy, XdsServer, identity
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.unit.extensions.mesh.builders import document
 
 pytestmark = [pytest.mark.compat, pytest.mark.nightly]

@@ -24,8 +24,8 @@ from tests.support import gateways
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.grpc_apps import ProxylessClient
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import SHOP, instance, services
-from tests.support.servers import free_ports
 
 pytestmark = pytest.mark.compat
 

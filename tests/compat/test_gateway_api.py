@@ -30,8 +30,8 @@ from tests.support.gateway_api import (
     route,
     rule,
 )
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 from tests.support.web_backends import http_request
 

@@ -22,8 +22,8 @@ from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateway_api import document, header, path, route, rule
 from tests.support.grpc_apps import ProxylessClient, Shop
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]

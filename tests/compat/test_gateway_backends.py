@@ -24,8 +24,8 @@ from tests.support.gateway_api import (
     route,
     rule,
 )
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]

@@ -19,7 +19,8 @@ from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
 from tests.support.gateway_api import document
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 

@@ -25,12 +25,12 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.base.tls_contexts import web_context
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import in_real_time
 from tests.support.gateways import ZONE, Gateway
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.streams import EchoCalls, Streams
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
-from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat
 
@@ -350,7 +350,7 @@ def test_bidirectional_grpc_stream(env: GatewaySetup) -> None:
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("starts processes")
 async def test_long_lived_requests_are_streamed(shared_env: GatewaySetup) -> None:
     """Covers a 100 MB upload, server-sent events and a WebSocket."""
     headers = {"host": f"streams.lb.{ZONE}", "x-api-key": "good"}

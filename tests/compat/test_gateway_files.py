@@ -18,7 +18,8 @@ from kvstore.client import Client, mesh
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 

@@ -13,12 +13,12 @@ import pytest
 
 from tests.support.collectors import ZipkinCollector
 from tests.support.envoys import Envoy, envoy
+from tests.support.event_loops import in_real_time
 from tests.support.member_thread import member_thread
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.streams import Streams
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
-from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat
 
@@ -184,7 +184,7 @@ def test_api_key_in_url_is_hidden_from_backend_and_traces(tmp_path: Path) -> Non
         spans.stop()
 
 
-@on_loop
+@in_real_time("starts processes")
 async def test_websocket_accepts_api_key_in_url(tmp_path: Path) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     from tests.support.gateways import ZONE, Gateway

@@ -24,7 +24,8 @@ from kvstore.client.registry import Health, Selection, Status
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import envoy
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.third_party import leader_of
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request

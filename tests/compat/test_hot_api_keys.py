@@ -18,7 +18,8 @@ import pytest
 from kvstore.client import Client, gateway
 from tests.support.agents import GatewayAgent
 from tests.support.envoys import envoy
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend
 

@@ -16,13 +16,13 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from tests.support.checking_gateway import resource, route
 from tests.support.envoys import Envoy, XdsServer
+from tests.support.event_loops import in_real_time
 from tests.support.gateways import Gateway
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.streams import Streams
 from tests.support.third_party import build, cached_build
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend, http_request
-from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat
 
@@ -100,7 +100,7 @@ def test_an_offer_avoids_no_body_limit(ports: dict[str, int], offer: str) -> Non
 
 
 @pytest.mark.parametrize("listener", ["gateway", "sockets"])
-@on_loop
+@in_real_time("starts processes")
 async def test_websockets_are_forwarded(ports: dict[str, int], listener: str) -> None:
     url = f"http://127.0.0.1:{ports[listener]}/socket"
     async with aiohttp.ClientSession() as session, session.ws_connect(url) as socket:

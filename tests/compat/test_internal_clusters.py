@@ -34,8 +34,8 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = pytest.mark.compat

@@ -23,8 +23,9 @@ from kvstore.extensions.mesh.policies import Policies
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import SHOP
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from kvstore.agent.kubernetes.access import load_access
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow]

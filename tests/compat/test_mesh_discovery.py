@@ -20,8 +20,9 @@ from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from tests.support.envoys import Envoy, envoy
 from tests.support.grpc_apps import ProxylessClient, Shop
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 

@@ -18,7 +18,7 @@ from tests.compat.test_protocol_detection import KEYS, disguised, request
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support import commits
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.web_backends import http_request
 

@@ -25,7 +25,8 @@ from tests.compat.test_denied_connections import UPGRADE
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import Agent
 from tests.support.policies.layout import resource
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(300)]

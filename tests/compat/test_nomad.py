@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
+from tests.support.ports import free_ports
 from tests.support.real_consul import ANONYMOUS
 from tests.support.registries import enable_authentication, registries
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(600)]

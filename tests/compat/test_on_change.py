@@ -21,7 +21,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Instance
 from tests.support.builds import ROOT
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from tests.support.checking_gateway import STAFF, Edited, Site, custom, resource, route
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.streams import EchoCalls
 from tests.support.time_limits import until
 

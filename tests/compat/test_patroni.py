@@ -21,8 +21,9 @@ import pytest
 from kvstore.client import Client, users
 from tests.process.test_tls import https
 from tests.support.certificates import CertificateAuthority
+from tests.support.ports import free_ports
 from tests.support.registries import registries
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import build, install, kill_the_leader
 from tests.support.time_limits import until
 from tests.support.zookeeper_apps import zookeeper_cluster

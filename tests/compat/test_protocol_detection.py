@@ -20,8 +20,8 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer, identity
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 

@@ -15,7 +15,8 @@ import pytest
 from kvstore.client import Client, KvError
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import kill_the_leader
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require

@@ -18,8 +18,8 @@ from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import XdsServer
 from tests.support.grpc_apps import ProxylessClient, Shop
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
-from tests.support.servers import free_ports
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.compat

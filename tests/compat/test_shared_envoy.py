@@ -21,7 +21,8 @@ from kvstore.client.registry import Health, Selection, Status
 from kvstore.extensions.mesh.agent.sidecar.outbound import offset_port
 from tests.compat.test_sidecars import STRICT, Load, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.servers import Cluster, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 

@@ -12,7 +12,8 @@ from kvstore.client import Client, users
 from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from tests.support import token_kinds
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.slow]

@@ -25,7 +25,8 @@ from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import http_request
 

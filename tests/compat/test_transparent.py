@@ -33,7 +33,8 @@ from kvstore.model.checks.thresholds import ProbeVerdict
 from tests.compat.test_sidecars import STRICT, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent, is_alive
 from tests.support.plain_http_clients import PYTHON, programs
-from tests.support.servers import Cluster, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend, http_request

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.support.hashicorp import Tool, http_json
+from tests.support.ports import free_ports
 from tests.support.registries import Registries, registries
-from tests.support.servers import free_ports
 from tests.support.third_party import leader_of
 from tests.support.time_limits import until
 

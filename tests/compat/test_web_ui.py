@@ -6,7 +6,6 @@ import json
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import MEMBER
 from kvstore.store.statemachine import CommandKind
 from tests.support.browser import Tab, browser
+from tests.support.event_loops import in_real_time
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends
 from tests.support.gateway_api import gateway, route
@@ -26,7 +26,6 @@ from tests.support.time_limits import within_s
 from tests.support.tools import require
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat
 
@@ -47,7 +46,7 @@ async def open_ui(
         assert [each for each in tab.requested_urls if not each.startswith((url, "about:"))] == []
 
 
-@on_loop
+@in_real_time("drives a browser")
 async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends) as tab:
@@ -74,7 +73,7 @@ async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("drives a browser")
 async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
     require("chromium")
 
@@ -111,7 +110,7 @@ DISCONNECTED = """(async () => {
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("drives a browser")
 async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends) as tab:
@@ -127,7 +126,7 @@ SEEN = """new MutationObserver(() => {
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("services", [0, 3, 2000])
-@partial(on_loop, limit_s=300)
+@in_real_time("drives a browser", limit_s=300)
 async def test_every_view_with_few_and_many_services(tmp_path: Path, services: int) -> None:
     """Checks for errors and overflow at desktop and phone sizes, in light and dark mode."""
     require("chromium")
@@ -186,7 +185,7 @@ async def confirm_dialog(tab: Tab, title: str, text: str = "") -> None:
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("drives a browser")
 async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> None:
     require("chromium")
     with wall_clock() as clock:
@@ -234,7 +233,7 @@ async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> 
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("drives a browser")
 async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends:
@@ -340,7 +339,7 @@ PACED = """(async () => {
 
 
 @pytest.mark.nightly
-@on_loop
+@in_real_time("drives a browser")
 async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends) as tab:

@@ -15,7 +15,7 @@ import pytest
 from kvstore.client import Client, mesh
 from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 

@@ -17,8 +17,8 @@ from kazoo.client import KazooClient, KazooState
 from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.recipe.cache import TreeCache
 
+from tests.support.ports import free_ports
 from tests.support.real_zookeeper import zkcli
-from tests.support.servers import free_ports
 from tests.support.third_party import kill_each, run
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import ZooKeeperCluster, java, kazoo, program, zookeeper_cluster

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.compat.test_spring_boot import application
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.third_party import kill_each
 from tests.support.time_limits import until
 from tests.support.zookeeper_apps import ZooKeeperCluster, java, kazoo, program, zookeeper_cluster

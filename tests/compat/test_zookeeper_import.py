@@ -21,8 +21,9 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from kvstore.client import Client
 from kvstore.client.registry import Health, Selection
 from tests.support.builds import environment
+from tests.support.ports import free_ports
 from tests.support.real_zookeeper import SMALL_JVM, Ensemble, four_letter_command, real_zookeeper
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.third_party import started
 from tests.support.time_limits import until
 from tests.support.zookeeper_apps import kazoo

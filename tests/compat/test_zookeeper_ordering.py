@@ -8,9 +8,10 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support import zookeeper_frames as zk
+from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import RawZooKeeper, four_letters
 from tests.support.real_zookeeper import real_zookeeper
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]

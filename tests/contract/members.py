@@ -15,8 +15,9 @@ import grpc
 from kvstore.frontends.grpc.service import message_types
 from tests.contract.declarations import DNS, GRPC, HTTP, LISTENERS
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import READY, Cluster, Server, free_ports, make_cluster
+from tests.support.servers import READY, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
 from tests.unit.security.tls_harness import client_context
 

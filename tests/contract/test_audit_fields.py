@@ -21,7 +21,7 @@ from kvstore.extensions.ui.routes import ROUTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2  # noqa: F401 - for message_types
 from kvstore.testing import TemporaryCluster
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process

@@ -7,10 +7,9 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -24,9 +23,10 @@ from tests.contract.drivers import DeniedError, Driver, RequestError, each_drive
 from tests.contract.members import Member, single_member
 from tests.support import commits
 from tests.support.builds import environment
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.time_limits import within_s
+from tests.support.servers import Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import settled_hashes
 
 pytestmark = pytest.mark.process
@@ -34,13 +34,6 @@ pytestmark = pytest.mark.process
 _WITHOUT_RESERVE = "96ce8cac"
 _DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 _MIB = 1024**2
-
-
-def _wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + within_s(20)
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.05)
 
 
 def _http(port: int, method: str, path: str, body: object = None) -> tuple[int, Any]:
@@ -124,15 +117,15 @@ def test_health_changes_on_every_api(member: Member) -> None:
         return _http(eureka, "POST", "/eureka/apps/SHOP", {"instance": instance})[0]
 
     with Client(member.server.endpoint) as client:
-        _wait_for(lambda: register("UP", 1) == 204)
+        until(lambda: register("UP", 1) == 204)
         checks = [{"CheckID": name, "TTL": "60s", "Status": "passing"} for name in "ab"]
         web = {"Name": "web", "Port": 80, "Checks": checks}
-        _wait_for(lambda: agent("service/register", web) == 200)
+        until(lambda: agent("service/register", web) == 200)
         payment = client.registry.register("payment", port=8080, ttl=2, grace=300)
         _raise_nospace(member.server)
 
         payment.release()
-        _wait_for(lambda: not _routable(client, "payment"))
+        until(lambda: not _routable(client, "payment"))
 
         for out, back in (
             ("check/fail/a", "check/pass/a"),
@@ -172,9 +165,9 @@ def test_a_lapsed_consul_ttl_check_recovers(member: Member) -> None:
         return str(_http(port, "GET", "/v1/agent/checks")[1]["disk"]["Status"])
 
     check = {"Name": "disk", "TTL": "2s", "Status": "passing"}
-    _wait_for(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
+    until(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
     _raise_nospace(member.server)
-    _wait_for(lambda: status() == "critical")
+    until(lambda: status() == "critical")
     assert _http(port, "PUT", "/v1/agent/check/pass/disk")[0] == 200
     assert status() == "passing"
 
@@ -186,9 +179,9 @@ def test_a_lapsed_consul_service_registers_again(member: Member) -> None:
         return str(_http(port, "GET", "/v1/agent/checks")[1]["service:lapsed"]["Status"])
 
     service = {"Name": "lapsed", "Check": {"TTL": "1s", "Status": "passing"}}
-    _wait_for(lambda: _http(port, "PUT", "/v1/agent/service/register", service)[0] == 200)
+    until(lambda: _http(port, "PUT", "/v1/agent/service/register", service)[0] == 200)
     _raise_nospace(member.server)
-    _wait_for(lambda: status() == "critical")
+    until(lambda: status() == "critical")
     assert _http(port, "PUT", "/v1/agent/service/register", service)[0] == 200
     assert status() == "critical"
 
@@ -203,9 +196,7 @@ def test_self_preservation_holds_instances(tmp_path: Path) -> None:
         _raise_nospace(cluster.servers[0])
         for registration in registrations:
             registration.release()
-        _wait_for(
-            lambda: sum(each.stale for each in client.registry.get_instances("payment")) == 10
-        )
+        until(lambda: sum(each.stale for each in client.registry.get_instances("payment")) == 10)
         with Rpc(cluster.servers[0].endpoint) as rpc:
             assert rpc.range("/kvstore/guards/default/payment").kvs
 
@@ -222,7 +213,7 @@ def test_the_reserve_is_bounded(tmp_path: Path) -> None:
             assert server.stop() == 0
             server.extra = (f"--quota-backend-bytes={quota_mib * _MIB}",)
             server.start(wait=False)
-            _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+            until(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
 
         restart(1)
         with pytest.raises(NoSpaceError):
@@ -243,7 +234,7 @@ def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
         _raise_nospace(first)
         with pytest.raises(NoSpaceError):
             client.registry.drain("payment")
-        _wait_for(lambda: f"member {last.name} does not report it" in first.log())
+        until(lambda: f"member {last.name} does not report it" in first.log())
         assert len(set(settled_hashes(cluster))) == 1
 
         assert last.stop() == 0
@@ -257,10 +248,10 @@ def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
                 return False
             return True
 
-        _wait_for(drained)
+        until(drained)
         assert not _routable(client, "payment")
         # A member reports its features to its peers before it opens its client port.
-        _wait_for(lambda: _http(last.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+        until(lambda: _http(last.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         assert len(set(settled_hashes(cluster))) == 1
 
         assert last.stop() == 0
@@ -279,7 +270,7 @@ def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
         while rpc.call("Maintenance", "Status", rpc_pb2.StatusRequest()).dbSize < 7.6 * _MIB:
             client.put("ballast", bytes(_MIB // 16))
             rpc.range("x", "y")  # The size can lag by 1 MiB until a range read commits the puts.
-        _wait_for(lambda: any("enabled health-reserve" in each.log() for each in cluster.servers))
+        until(lambda: any("enabled health-reserve" in each.log() for each in cluster.servers))
         assert last.stop() == 0
         _raise_nospace(first)
         client.registry.drain("payment")
@@ -300,7 +291,7 @@ def test_checks_and_backups_with_authentication(tmp_path: Path) -> None:
     root = "--user=root:secret"
 
     def wait_for_health(count: int) -> None:
-        _wait_for(lambda: _routable(client, "by-member") == _routable(client, "by-agent") == count)
+        until(lambda: _routable(client, "by-member") == _routable(client, "by-agent") == count)
 
     def start_agent() -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints", server.endpoint]
@@ -339,7 +330,7 @@ def test_checks_and_backups_with_authentication(tmp_path: Path) -> None:
         agent.kill()
         assert server.stop() == 0
         server.start(wait=False)
-        _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+        until(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         agent = start_agent()
         with socket.create_server(("127.0.0.1", port)):
             wait_for_health(1)
@@ -358,7 +349,7 @@ def test_checks_and_backups_with_authentication(tmp_path: Path) -> None:
         restore += [f"--name={server.name}", f"--initial-cluster={server.cluster}"]
         _cli(server.endpoint, *restore, f"--initial-advertise-peer-urls={server.peer_url}")
         server.start(wait=False)
-        _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+        until(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         with Client(server.endpoint, user="root", password="secret") as restored:
             assert not _routable(restored, "other")
             restored.registry.drain("other", undo=True)

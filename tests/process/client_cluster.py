@@ -15,7 +15,8 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.builds import environment
-from tests.support.servers import KVSTORE, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import KVSTORE
 from tests.support.time_limits import until
 from tests.support.tools import require
 

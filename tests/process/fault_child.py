@@ -36,8 +36,9 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind, StateMachine
 from kvstore.store.storage.errors import StorageError
+from tests.support.time_limits import until_async
 from tests.unit.server.single_member import NoNetwork
-from tests.unit.store.node.nodes import get, until
+from tests.unit.store.node.nodes import get
 
 KEYS = 24
 VALUE_BYTES = 1500
@@ -164,7 +165,7 @@ async def live(directory: Path, seed: int) -> None:
 
 
 async def run_workload(node: Node, seed: int) -> None:
-    await until(lambda: node.is_leader)
+    await until_async(lambda: node.is_leader)
     traffic = Traffic(node, seed)
     for _ in range(3):
         await traffic.burst(30)
@@ -187,14 +188,14 @@ async def join(directory: Path, seed: int) -> None:
     urls = urls_of(directory)
     first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
-    await until(lambda: first.leader_id)
+    await until_async(lambda: first.leader_id)
     if len(first.machine.members) == 1:
         await Traffic(first, seed).burst(30)
         await first.member_add([urls["b"]], False)
     second = Node(config(directory, "b", urls, "existing"), network=TcpNetwork())
     await second.start()
-    await until(lambda: first.leader_id == second.leader_id != 0)
-    await until(lambda: second.machine.applied_index >= first.machine.applied_index)
+    await until_async(lambda: first.leader_id == second.leader_id != 0)
+    await until_async(lambda: second.machine.applied_index >= first.machine.applied_index)
     await asyncio.gather(Traffic(first, seed + 1).burst(12), Traffic(second, seed + 2).burst(12))
     await asyncio.gather(first.stop(), second.stop())
 
@@ -202,7 +203,7 @@ async def join(directory: Path, seed: int) -> None:
 async def settle(directory: Path, seed: int) -> None:
     node = single_node(directory)
     await node.start()
-    await until(lambda: node.is_leader)
+    await until_async(lambda: node.is_leader)
     await report(node, "settled", seed)
     await node.stop()
 
@@ -213,7 +214,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     await first.start()
     raft = first.runtime.core.raft
     # A single member elects itself and applies its whole log, unless the log adds a second member.
-    await until(
+    await until_async(
         lambda: (
             len(first.machine.members) > 1
             or (first.is_leader and first.machine.applied_index == raft.last_index)
@@ -223,10 +224,10 @@ async def settle_both(directory: Path, seed: int) -> None:
     if len(first.machine.members) > 1:
         nodes.append(Node(config(directory, "b", urls, "existing"), network=TcpNetwork()))
         await nodes[1].start()
-    await until(lambda: first.leader_id)
+    await until_async(lambda: first.leader_id)
     await report(first, "settled", seed)
     if len(nodes) == 2:
-        emit("both", await until(lambda: hashes_at_one_index(*nodes)))
+        emit("both", await until_async(lambda: hashes_at_one_index(*nodes)))
     await asyncio.gather(*(node.stop() for node in nodes))
 
 

@@ -22,7 +22,8 @@ from tests.support.agents import (
     Agent,
     is_alive,
 )
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]

@@ -11,8 +11,9 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.agents import Agent
+from tests.support.ports import free_ports
 from tests.support.real_consul import real_consul
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -17,8 +17,9 @@ from kvstore.client import Client, Put
 from kvstore.client.registry import Instance
 from kvstore.pb import rpc_pb2
 from tests.support.joining import add_learner, member_call
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, free_ports, make_cluster
+from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 MISSED = int(os.environ.get("KVSTORE_MISSED_WRITES", "2000"))

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tests.support import commits
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

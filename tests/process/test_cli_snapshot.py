@@ -14,7 +14,8 @@ from kvstore.client import Client, CompactedError
 from kvstore.client.registry import Instance
 from tests.support.builds import environment
 from tests.support.command import kvstore
-from tests.support.servers import KVSTORE, Cluster, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
 from tests.support.time_limits import until
 from tests.unit.extensions.backups.kit import write_keys
 

@@ -24,7 +24,7 @@ from kvstore.client import (
     WatchCompacted,
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process

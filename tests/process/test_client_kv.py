@@ -42,7 +42,7 @@ from kvstore.client import (
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.pb import rpc_pb2 as pb
 from tests.process.client_cluster import Cluster, Server, cluster_fixture
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import failure, until, within_s
 
 pytestmark = pytest.mark.process

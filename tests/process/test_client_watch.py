@@ -23,7 +23,7 @@ from kvstore.client import (
 )
 from kvstore.client.watching import WatchCursor
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import failure, until, within_s
 
 pytestmark = pytest.mark.process

@@ -7,7 +7,8 @@ import pytest
 from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.hashicorp import http_json
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import settled_hashes
 

@@ -20,11 +20,11 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.registry import Instance
 from kvstore.pb import auth_pb2, rpc_pb2
-from tests.support import time_limits
 from tests.support.agents import Agent
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, free_ports, make_cluster
-from tests.support.time_limits import within_s
+from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -54,12 +54,9 @@ def addresses(port: int) -> set[str]:
     return {each.address for found in query(port).answer for each in found}
 
 
-def until(port: int, expected: set[str], timeout_s: float = 10.0) -> float:
-    """Polls until DNS returns the given addresses, and returns the elapsed seconds."""
+def seconds_until_served(port: int, expected: set[str], timeout_s: float = 10.0) -> float:
     began = time.monotonic()
-    while (found := addresses(port)) != expected:
-        assert time.monotonic() - began < within_s(timeout_s), f"got {found}, expected {expected}"
-        time.sleep(0.01)
+    until(lambda: addresses(port) == expected, f"DNS returns {expected}", timeout_s)
     return time.monotonic() - began
 
 
@@ -138,11 +135,13 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
         slowest = 0.0
         for number in range(20):
             rpc.put(KEY + "one", value(f"10.0.0.{number}"))
-            slowest = max(slowest, *(until(port, {f"10.0.0.{number}"}) for port in ports))
+            slowest = max(
+                slowest, *(seconds_until_served(port, {f"10.0.0.{number}"}) for port in ports)
+            )
         assert slowest < within_s(2.0)
         for server in cluster.servers[1:]:
             server.kill()
-        time_limits.until(lambda: not rpc.status().leader, "the member has no leader")
+        until(lambda: not rpc.status().leader, "the member has no leader")
         assert addresses(ports[0]) == {"10.0.0.19"}
         assert query(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
 
@@ -163,11 +162,11 @@ def test_latency_from_sigterm_to_dns(tmp_path: Path) -> None:
             agent = Agent(tmp_path / str(number), cluster.endpoints, *flags, "--", "sleep", "60")
             try:
                 for port in ports:
-                    until(port, {"10.0.0.1"}, timeout_s=30)
+                    seconds_until_served(port, {"10.0.0.1"}, timeout_s=30)
                 agent.send(signal.SIGTERM)
                 began = time.monotonic()
                 for port in ports:
-                    until(port, set())
+                    seconds_until_served(port, set())
                 took_s.append(time.monotonic() - began)
                 agent.wait()
             finally:

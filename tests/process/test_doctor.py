@@ -26,8 +26,9 @@ from kvstore.cli.main import cli
 from kvstore.client import AsyncClient, Client, KvError, NoSpaceError
 from tests.support.certificates import CertificateAuthority
 from tests.support.fault_cluster import fill_disk, mounted
+from tests.support.ports import free_ports
 from tests.support.proxy import Cut, PeerProxy, Rules
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 

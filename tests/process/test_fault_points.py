@@ -25,6 +25,7 @@ import pytest
 
 from kvstore.base import faults
 from tests.process.fault_rounds import Forker, History, RecoveryChecker, forker
+from tests.support.ports import free_ports
 from tests.support.power_loss import (
     log_end,
     newest_segment,
@@ -32,7 +33,6 @@ from tests.support.power_loss import (
     simulate_reboot,
     tear_log,
 )
-from tests.support.servers import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 

@@ -16,8 +16,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.builds import environment
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server, free_ports
+from tests.support.servers import KVSTORE, Server
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]

@@ -17,8 +17,9 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.server.daemon import READY_LINE
 from tests.support.joining import member_call
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,8 @@ import pytest
 
 from kvstore.client import Client
 from tests.support import commits
-from tests.support.servers import Cluster, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.time_limits import within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

@@ -26,7 +26,8 @@ import pytest
 
 from kvstore.frontends.http.flow_control import BYTES_MAX
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.slow

@@ -30,7 +30,8 @@ from tests.support.builds import ROOT, environment
 from tests.support.envoys import Envoy, envoy, identity
 from tests.support.policies.generator import Generator
 from tests.support.policies.layout import Layout
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.xds_versions import SIDECAR
 

@@ -21,7 +21,8 @@ from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.identity import Identity, IdentityFiles
 from kvstore.security.certificates import private_pem
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -7,8 +7,7 @@ import json
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -26,8 +25,9 @@ from kvstore.server.daemon import READY_LINE
 from tests.support import time_limits
 from tests.support.builds import environment
 from tests.support.other_registries import FakeConsul, FakeEureka
-from tests.support.servers import Cluster, free_ports, make_cluster
-from tests.support.time_limits import within_s
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
+from tests.support.time_limits import until_async
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -73,13 +73,6 @@ async def following(cluster: Cluster, *words: str) -> AsyncIterator[Any]:
         if process.returncode is None:
             process.kill()
         await process.wait()
-
-
-async def until(holds: Callable[[], Awaitable[object]], what: str) -> None:
-    deadline = time.monotonic() + within_s(15)
-    while not await holds():
-        assert time.monotonic() < deadline, what
-        await asyncio.sleep(0.03)
 
 
 async def found(client: AsyncClient, service: str) -> list[Instance]:
@@ -163,19 +156,19 @@ def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) ->
             for number in (1, 2, 3):
                 await consul.register(f"pay-{number}", "pay", node=f"10.0.0.{number}")
             async with following(cluster, "--from=consul", consul.url) as process:
-                await until(lambda: found(here, "pay"), "copies")
+                await until_async(lambda: found(here, "pay"), "copies")
                 await consul.find("pay-1", "critical")
 
                 async def is_down() -> bool:
                     return Status.DOWN in await statuses(here, "pay")
 
-                await until(is_down, "the status change is imported")
+                await until_async(is_down, "the status change is imported")
                 await consul.deregister("pay-1")
 
                 async def is_gone() -> bool:
                     return len(await found(here, "pay")) == 2
 
-                await until(is_gone, "the removal is imported")
+                await until_async(is_gone, "the removal is imported")
 
                 # The second application registers here with the same ID, the third with a different
                 # one.
@@ -189,7 +182,7 @@ def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) ->
                 async def has_moved() -> bool:
                     return {each.id for each in await found(here, "pay")} == {two.id, "x"}
 
-                await until(has_moved, "the imported copy of the third is removed")
+                await until_async(has_moved, "the imported copy of the third is removed")
                 consul.unavailable = True
                 await consul.find("pay-2", "critical")
                 remark = (await process.stderr.readline()).decode()
@@ -221,26 +214,26 @@ def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
             importer = Importer(here, "eureka", lambda: 0)
             task = asyncio.create_task(importer.sync(source, plans.append, pytest.fail))
             try:
-                await until(lambda: found(here, "shop"), "copies")
+                await until_async(lambda: found(here, "shop"), "copies")
                 eureka.register("10.0.0.1:shop:1", "SHOP", status="OUT_OF_SERVICE", port=1)
 
                 async def is_out() -> bool:
                     return Status.OUT_OF_SERVICE in await statuses(here, "shop")
 
-                await until(is_out, "the status change is imported")
+                await until_async(is_out, "the status change is imported")
                 eureka.remove("10.0.0.1:shop:1")
 
                 async def is_gone() -> bool:
                     return await statuses(here, "shop") == [Status.UP]
 
-                await until(is_gone, "the removal is imported")
+                await until_async(is_gone, "the removal is imported")
                 eureka.restart()
                 request_count = len(eureka.requests)
 
                 async def was_polled() -> bool:
                     return len(eureka.requests) > request_count + 6
 
-                await until(was_polled, "the importer has polled the empty list")
+                await until_async(was_polled, "the importer has polled the empty list")
                 assert await statuses(here, "shop") == [Status.UP], (
                     "instances get a grace period to re-register"
                 )
@@ -249,7 +242,7 @@ def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
                 async def is_empty() -> bool:
                     return not await found(here, "shop")
 
-                await until(is_empty, "the instance is removed after the grace period")
+                await until_async(is_empty, "the instance is removed after the grace period")
             finally:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
@@ -293,7 +286,7 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
             await register(old_consul)
             source = ("--from=consul", f"127.0.0.1:{old_consul}")
             async with following(new, *source) as process:
-                await until(lambda: found(here, "web-app"), "the copy")
+                await until_async(lambda: found(here, "web-app"), "the copy")
                 assert await passing_ids(old_consul) == await passing_ids(new_consul) == ["w1"]
                 (copy,) = await found(here, "web-app")
                 await register(new_consul)

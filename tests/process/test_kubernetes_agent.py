@@ -7,7 +7,7 @@ import json
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,10 @@ import pytest
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from tests.support.builds import environment
+from tests.support.event_loops import in_real_time
 from tests.support.fake_kubernetes import FakeKubernetes
 from tests.support.servers import Cluster, make_cluster
-from tests.support.time_limits import within_s
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -94,16 +94,6 @@ async def agent(cluster: Cluster, api: FakeKubernetes, *words: str) -> AsyncIter
             await process.wait()
 
 
-async def until(holds: Callable[[], Any], what: str) -> None:
-    deadline = time.monotonic() + within_s(20)
-    while True:
-        found = holds()
-        if found if isinstance(found, bool) else await found:
-            return
-        assert time.monotonic() < deadline, what
-        await asyncio.sleep(0.05)
-
-
 async def found(client: AsyncClient, service: str) -> dict[str, Status]:
     try:
         response = await client.registry.get_instances(service, namespace="shop", selection=ALL)
@@ -114,7 +104,7 @@ async def found(client: AsyncClient, service: str) -> dict[str, Status]:
     return {each.id: each.status for each in response}
 
 
-@on_loop
+@in_real_time("starts processes")
 async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> None:
     api = FakeKubernetes()
     async with api.running(), AsyncClient(cluster.endpoints.split(",")) as client:
@@ -132,7 +122,7 @@ async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> Non
                 ids = {name.replace("_", "-") + ".eu": each for name, each in expected.items()}
                 return await found(client, "cart") == ids
 
-            await until(lambda: has(cart_1=Status.UP), "one pod is ready")
+            await until_async(lambda: has(cart_1=Status.UP), "one pod is ready")
             (first,) = await client.registry.get_instances("cart", namespace="shop")
             assert (first.address, first.zone, first.version) == ("10.1.0.1", "eu-1a", "v2")
             assert dict(first.ports) == {"http": 8080}
@@ -141,25 +131,27 @@ async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> Non
             ending = pod("cart-1", "10.1.0.1", ready=False, serving=True, terminating=True)
             both = ending, pod("cart-2", "10.1.0.2")
             await api.put("endpointslices", "cart-x", slice_of("cart", *both))
-            await until(lambda: has(cart_1=Status.DRAINING, cart_2=Status.UP), "one drains")
+            await until_async(lambda: has(cart_1=Status.DRAINING, cart_2=Status.UP), "one drains")
 
             # An API server outage must not remove any instance.
             api.unavailable = True
             await api.compact()
-            await until(
+            await until_async(
                 lambda: "keeping all imported instances" in log.read_text(), "the outage is logged"
             )
             assert len(await found(client, "cart")) == 2
             api.unavailable = False
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-2", "10.1.0.2")))
-            await until(lambda: has(cart_2=Status.UP), "the agent has listed everything again")
+            await until_async(
+                lambda: has(cart_2=Status.UP), "the agent has listed everything again"
+            )
         assert len(await found(client, "cart")) == 1, "instances remain after the agent exits"
         await api.put("endpointslices", "cart-x", slice_of("cart"))
         async with agent(cluster, api, "--register=shop", "--cluster=eu"):
-            await until(has, "the last pod vanished while no agent was running")
+            await until_async(has, "the last pod vanished while no agent was running")
 
 
-@on_loop
+@in_real_time("starts processes")
 async def test_registry_instances_are_published_as_endpoint_slices(cluster: Cluster) -> None:
     api = FakeKubernetes()
 
@@ -181,31 +173,31 @@ async def test_registry_instances_are_published_as_endpoint_slices(cluster: Clus
         await registry.register_instance(instance("taken", "t", "10.2.0.3"))
         await api.put("services", "taken", SERVICE)
         async with agent(cluster, api, "--publish=shop", "--register=shop") as log:
-            await until(lambda: published() == {"payment": ["10.2.0.1", "10.2.0.2"]}, "both")
+            await until_async(lambda: published() == {"payment": ["10.2.0.1", "10.2.0.2"]}, "both")
             service = api.named("services")["payment"]
             assert service["spec"]["ports"][0]["port"] == 8080
             assert "selector" not in service["spec"]
             skipped = "taken: the Service exists and is not managed"
-            await until(lambda: skipped in log.read_text(), "the conflict is logged")
+            await until_async(lambda: skipped in log.read_text(), "the conflict is logged")
             assert api.named("services")["taken"]["spec"] == SERVICE["spec"]
 
             await registry.drain("payment", "p1", namespace="shop")
-            await until(lambda: published() == {"payment": ["10.2.0.2"]}, "one drains")
+            await until_async(lambda: published() == {"payment": ["10.2.0.2"]}, "one drains")
             # Pods imported from this cluster are never published back to it.
             await api.put("services", "cart", SERVICE)
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-1", "10.1.0.1")))
-            await until(lambda: found(client, "cart"), "a pod is registered")
+            await until_async(lambda: found(client, "cart"), "a pod is registered")
         await registry.deregister("payment", "p1", namespace="shop")
         await registry.deregister("payment", "p2", namespace="shop")
         async with agent(cluster, api, "--publish=shop", "--delete-delay=100ms"):
-            await until(
+            await until_async(
                 lambda: "payment" not in api.named("services"), "the published Service is deleted"
             )
         assert set(api.named("services")) == {"taken", "cart"}
         assert set(api.named("endpointslices")) == {"cart-x"}
 
 
-@on_loop
+@in_real_time("starts processes")
 async def test_agent_survives_a_registry_outage_and_reports_a_missing_namespace(
     cluster: Cluster,
 ) -> None:
@@ -218,18 +210,18 @@ async def test_agent_survives_a_registry_outage_and_reports_a_missing_namespace(
         await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-1", "10.1.0.1")))
         await asyncio.to_thread(server.stop)
         async with agent(cluster, api, "--register=shop", "--publish=elsewhere") as log:
-            await until(
+            await until_async(
                 lambda: "registry request failed" in log.read_text(), "the outage is logged"
             )
             await asyncio.to_thread(server.start)
-            await until(lambda: found(client, "cart"), "the agent recovers")
-            await until(
+            await until_async(lambda: found(client, "cart"), "the agent recovers")
+            await until_async(
                 lambda: 'namespaces "elsewhere" not found' in log.read_text(),
                 "the missing namespace is logged",
             )
 
 
-@on_loop
+@in_real_time("starts processes")
 async def test_direct_registration_replaces_a_pod_but_not_its_successor(cluster: Cluster) -> None:
     api = FakeKubernetes()
     async with api.running(), AsyncClient(cluster.endpoints.split(",")) as client:
@@ -242,10 +234,12 @@ async def test_direct_registration_replaces_a_pod_but_not_its_successor(cluster:
                 return set(await found(client, "db")) == ids
 
             await api.put("endpointslices", "db-x", slice_of("db", *pods))
-            await until(has, f"the instances are {ids}")
+            await until_async(has, f"the instances are {ids}")
 
         async with agent(cluster, api, "--register=shop", "--cluster=eu") as log:
             await step({"direct", "db-1.eu"}, pod("db-0", "10.1.0.1"), pod("db-1", "10.1.0.2"))
-            await until(lambda: "not registering shop/db/db-0.eu" in log.read_text(), "logged")
+            await until_async(
+                lambda: "not registering shop/db/db-0.eu" in log.read_text(), "logged"
+            )
             await step({"direct"})
             await step({"direct", "db-0.eu"}, pod("db-0", "10.1.0.3"))

@@ -17,7 +17,7 @@ from kvstore.cli.main import cli
 from tests.support.builds import ROOT, environment
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process

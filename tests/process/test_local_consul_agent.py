@@ -19,8 +19,9 @@ from kvstore.client import Client, users
 from tests.support import commits
 from tests.support.agents import Agent
 from tests.support.builds import environment
+from tests.support.ports import free_ports
 from tests.support.real_consul import NODE, real_consul
-from tests.support.servers import KVSTORE, free_ports, make_cluster
+from tests.support.servers import KVSTORE, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server, free_ports, make_cluster
+from tests.support.servers import KVSTORE, Server, make_cluster
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]

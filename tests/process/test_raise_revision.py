@@ -18,7 +18,8 @@ from kvstore.errors import EtcdError
 from kvstore.pb.zookeeper_pb2 import RaiseRevisionRequest
 from tests.support import commits
 from tests.support.builds import environment
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.traffic import Writers, settled_hashes
 from tests.support.zookeeper_apps import kazoo, zookeeper_cluster
 

@@ -23,7 +23,7 @@ from kvstore.client import Client
 from kvstore.client.registry import Change, Instance, LeastRequests, Resolver
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT, environment
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly]

@@ -22,7 +22,8 @@ from kvstore.store.backup.time_marks import format_time
 from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.joining import add_learner
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process

@@ -20,7 +20,8 @@ import pytest
 
 from kvstore.client import Client, KvError
 from kvstore.pb import rpc_pb2
-from tests.support.servers import READY, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import READY, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process

@@ -10,10 +10,11 @@ import grpc
 import pytest
 
 from kvstore.errors import TOO_MANY_REQUESTS
-from tests.support.fault_cluster import FaultCluster, until
+from tests.support.fault_cluster import FaultCluster
 from tests.support.proxy import Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
+from tests.support.time_limits import until
 from tests.support.traffic import metric
 
 pytestmark = pytest.mark.process

@@ -10,9 +10,10 @@ import pytest
 from kvstore.pb import registry_pb2, rpc_pb2
 from tests.support import zookeeper_frames
 from tests.support.joining import add_learner
+from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import RawZooKeeper, four_letters
 from tests.support.rpc import Rpc
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import free_ports
 from tests.support.power_loss import log_end, newest_segment
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server, free_ports, make_cluster
+from tests.support.servers import KVSTORE, Server, make_cluster
 from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
 

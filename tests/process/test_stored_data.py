@@ -26,9 +26,10 @@ from tests.stored.contents import read, start
 from tests.support import commits
 from tests.support import zookeeper_frames as frames
 from tests.support.command import kvstore
+from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.rpc import Rpc
-from tests.support.servers import READY, Cluster, free_ports, make_cluster
+from tests.support.servers import READY, Cluster, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process

@@ -23,7 +23,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from kvstore.pb import rpc_pb2
 from tests.support.collectors import OtlpCollector
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.spans import received_spans, wait_for_trace
 from tests.support.time_limits import until, within_s
 

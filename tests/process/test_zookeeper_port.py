@@ -18,8 +18,9 @@ from kazoo.security import make_digest_acl
 
 from kvstore.client import Client, users
 from tests.support import zookeeper_frames as frames
+from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import RawZooKeeper, four_letters
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.process

@@ -22,8 +22,9 @@ from tests.compat.zookeeper_differential.transcript import OPEN, Session, Transc
 from tests.process.test_zookeeper_port import Member
 from tests.support import commits
 from tests.support.command import kvstore
+from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import four_letters
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.zookeeper_apps import kazoo
 from tests.support.zookeeper_security import PASSWORDS, SUPER_CREDENTIAL, SUPER_SUBJECT, Security

@@ -24,7 +24,8 @@ from tests.soak.trends import Tolerance, grows, levels, plot
 from tests.support.builds import ROOT
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
-from tests.support.servers import Cluster, Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.third_party import leads
 from tests.support.time_limits import until
 

@@ -23,7 +23,8 @@ from kvstore.cli.main import cli
 from kvstore.client import Client
 from kvstore.server.local import READY_TEXT
 from tests.support.builds import ROOT
-from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 

@@ -17,10 +17,11 @@ from pathlib import Path
 from tests.linear.history import Outcome, Range
 from tests.linear.run_check import check_run
 from tests.sim import counts
-from tests.support.fault_cluster import HEALTHY_S, FaultCluster, until
+from tests.support.fault_cluster import HEALTHY_S, FaultCluster
 from tests.support.load import Load, replayed
 from tests.support.nemesis import Fault
 from tests.support.rpc import Rpc
+from tests.support.time_limits import until
 from tests.support.traffic import settled_hashes
 
 __all__ = ("ROUNDS_PER_CLUSTER", "Campaign", "Round", "run")

@@ -19,10 +19,11 @@ from pathlib import Path
 import grpc
 
 from kvstore.store.storage.wal_format import HEADER_BYTES
-from tests.support.fault_cluster import EXIT_CORRUPT, HEALTHY_S, FaultCluster, cli, until
+from tests.support.fault_cluster import EXIT_CORRUPT, HEALTHY_S, FaultCluster, cli
 from tests.support.nemesis import Fault, kill
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
+from tests.support.time_limits import until
 
 __all__ = ("CORRUPTIONS", "REPLACEMENTS", "recover", "assert_start_fails", "replace")
 

@@ -15,7 +15,7 @@ import grpc
 
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 _SERVICE = "kvstore.registry.v1.Registry"
 _STREAMS = {"Watch": "unary_stream", "HeartbeatStream": "stream_stream"}

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from tests.support.builds import ROOT
 from tests.support.proxy import PeerProxy
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until
 
 _LOCAL_LIST = rpc_pb2.MemberListRequest(linearizable=False)
 
@@ -45,16 +45,6 @@ EXIT_CORRUPT = 5
 HEALTHY_S = 30.0
 """Time limit on a two-core host for all members to serve and agree after a fault. An election takes
 two seconds and a process start one or two."""
-
-
-def until(condition: Callable[[], object], what: str, timeout_s: float) -> float:
-    """Waits for the condition and returns the elapsed seconds. Raises AssertionError on timeout."""
-    start = time.monotonic()
-    limit_s = within_s(timeout_s)
-    while not condition():
-        assert time.monotonic() - start < limit_s, f"{what}: timed out after {limit_s:g} s"
-        time.sleep(0.05)
-    return time.monotonic() - start
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.gateways import Gateway
 from tests.support.grpc_apps import Shop
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.web_backends import BackendResponse, EchoBackend
 
 __all__ = (

@@ -16,8 +16,8 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.servers import free_ports
 from tests.support.web_backends import BackendResponse, http_request
 
 __all__ = ("ZONE", "Gateway", "FakeAuthorizer", "gateway_metadata")

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.servers import Cluster, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 from tests.support.third_party import leader_of, started
 from tests.support.time_limits import until
 from tests.support.tools import require

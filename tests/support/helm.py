@@ -18,7 +18,7 @@ import yaml
 
 from tests.support.builds import ROOT, environment
 from tests.support.kubernetes import Api, write_kubeconfig
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.tools import require
 
 __all__ = ("CHART", "Release", "helm", "render")

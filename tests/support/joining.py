@@ -8,8 +8,9 @@ import grpc
 
 from kvstore.pb import rpc_pb2
 from kvstore.server.daemon import READY_LINE
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, free_ports
+from tests.support.servers import Cluster, Server
 from tests.support.time_limits import until
 
 __all__ = ("add_learner", "change_members", "member_call")

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.builds import ROOT
-from tests.support.servers import free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import make_cluster
 from tests.support.third_party import started
 from tests.support.time_limits import until
 from tests.support.tools import require

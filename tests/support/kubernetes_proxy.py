@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 __all__ = ("FaultyProxy",)
 

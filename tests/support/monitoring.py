@@ -14,7 +14,8 @@ from typing import Any
 import yaml
 
 from tests.support.builds import ROOT
-from tests.support.servers import Cluster, Server, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, Server
 from tests.support.time_limits import until
 from tests.support.tools import require
 

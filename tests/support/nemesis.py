@@ -16,10 +16,11 @@ from itertools import combinations, permutations
 import grpc
 
 from kvstore.errors import MEMBER_FENCED
-from tests.support.fault_cluster import FaultCluster, fill_disk, until
+from tests.support.fault_cluster import FaultCluster, fill_disk
 from tests.support.proxy import UNKNOWN_PEER, Cut, Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
+from tests.support.time_limits import until
 
 __all__ = ("BAD_LINKS", "DISKS", "KILLS", "PARTITIONS", "PAUSES", "Fault")
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 
 NODE = "127.0.0.1"

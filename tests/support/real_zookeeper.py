@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.third_party import build, cached_build, started
 from tests.support.time_limits import until
 from tests.support.tools import require

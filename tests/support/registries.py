@@ -9,7 +9,8 @@ from pathlib import Path
 
 from kvstore.client import Client, users
 from tests.support.haproxy import front, leader_first
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import Cluster, make_cluster
 
 __all__ = ("Registries", "enable_authentication", "registries")
 

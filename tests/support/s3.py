@@ -15,7 +15,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.tools import require
 

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import itertools
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,6 +13,7 @@ from pathlib import Path
 
 from tests.support import token_kinds
 from tests.support.builds import environment
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 
 # KVSTORE_TEST_SERVER=etcd runs the tests against Debian's etcd, to validate the tests themselves.
@@ -25,53 +21,6 @@ KVSTORE = tuple(
     os.environ.get("KVSTORE_TEST_SERVER", f"{sys.executable} -m kvstore.cli.main serve").split()
 )
 READY = "ready to serve client requests"
-
-
-_PORTS = (*range(10_000, 20_000, 4), *range(21_000, 32_000, 4))
-"""Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
-is used, because by default a member also binds its client port plus two. Sidecars use the port
-between those, and `kvstore.testing` the one after. The gap is the default range of a gateway's TCP
-services, where Envoy would share a port with the Envoy of another test."""
-_PORT_RANGES = 8
-_taken = itertools.count(random.randrange(len(_PORTS)))
-
-
-@functools.cache
-def _own_ports() -> tuple[Sequence[int], socket.socket]:
-    """Reserves a port range for this process by binding its first port as a lock.
-
-    Test runs execute in parallel, and any of them could take a port before its server binds it.
-    """
-    size = len(_PORTS) // _PORT_RANGES
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline:
-        for first in range(0, size * _PORT_RANGES, size):
-            lock = socket.socket()
-            try:
-                lock.bind(("127.0.0.1", _PORTS[first]))
-            except OSError:
-                lock.close()
-                continue
-            return _PORTS[first + 1 : first + size], lock
-        time.sleep(0.1)
-    raise RuntimeError(f"all {_PORT_RANGES} port ranges are in use; run fewer tests in parallel")
-
-
-os.register_at_fork(after_in_child=_own_ports.cache_clear)
-
-
-def free_ports(count: int) -> list[int]:
-    """Returns distinct ports that were just free. Ports are reused as late as possible."""
-    ports, _ = _own_ports()
-    found: list[int] = []
-    while len(found) < count:
-        port = ports[next(_taken) % len(ports)]
-        tcp, udp = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
-        with tcp, udp, contextlib.suppress(OSError):
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-            found.append(port)
-    return found
 
 
 @dataclass

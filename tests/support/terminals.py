@@ -26,7 +26,7 @@ from kvstore.server.local_ports import LayoutError, MemberPorts, choose_layout
 from tests.support import preloaded
 from tests.support.builds import on_path
 from tests.support.pages import Command, OutputMatcher
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.traffic import watchers
 

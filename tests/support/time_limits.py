@@ -1,14 +1,15 @@
-"""Time limits that are strict on an idle host and generous while other tests are running."""
+"""Time limits that are strict on an idle host and generous while other tests are running, and the
+two helpers that poll within them."""
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import os
 import re
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-__all__ = ("QUIET", "failure", "until", "within_s")
+from typing import Any, TypeVar
 
 E = TypeVar("E", bound=Exception)
 
@@ -22,14 +23,32 @@ def within_s(seconds: float) -> float:
     return seconds if os.environ.get(QUIET) else seconds * BUSY_HOST_FACTOR
 
 
-def until(holds: Callable[[], object], what: str = "condition", timeout_s: float = 15.0) -> None:
-    """Polls until `holds` returns true. On timeout, fails with the description `what`."""
+def until(holds: Callable[[], Any], what: str = "condition", timeout_s: float = 15.0) -> Any:
+    """Polls until `holds` returns a true value, and returns it. On timeout, fails with `what`."""
     deadline = time.monotonic() + within_s(timeout_s)
     pause_s = 0.005
-    while not holds():
+    while not (value := holds()):
         assert time.monotonic() < deadline, f"timed out after {within_s(timeout_s):g} s: {what}"
         time.sleep(pause_s)  # polling costs CPU, often a server's too
         pause_s = min(1.5 * pause_s, 0.05)
+    return value
+
+
+async def until_async(
+    holds: Callable[[], Any], what: str = "condition", timeout_s: float = 8.0
+) -> Any:
+    """Like `until`, and `holds` may return an awaitable. In simulated time, the limit is exact."""
+    loop = asyncio.get_running_loop()
+    limit_s = timeout_s if hasattr(loop, "skipped_s") else within_s(timeout_s)
+    deadline = loop.time() + limit_s
+    while True:
+        value = holds()
+        if inspect.isawaitable(value):
+            value = await value
+        if value:
+            return value
+        assert loop.time() < deadline, f"timed out after {limit_s:g} s: {what}"
+        await asyncio.sleep(0.005)
 
 
 def failure(work: Callable[[float], object], expected: type[E], match: str = "") -> E:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.support.builds import environment
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -16,8 +16,9 @@ import dns.query
 from kazoo.client import KazooClient
 from kazoo.retry import KazooRetry
 
+from tests.support.ports import free_ports
 from tests.support.real_zookeeper import SMALL_JVM
-from tests.support.servers import Cluster, free_ports, make_cluster
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import build, cached_build, started
 from tests.support.tools import require
 

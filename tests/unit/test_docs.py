@@ -18,7 +18,7 @@ import yaml
 from kvstore.base.faults import CHOICES, POINTS
 from kvstore.cli.command_table import all_commands
 from kvstore.extensions.mesh.proxyless.bootstrap import XdsServer, bootstrap
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -24,6 +24,7 @@ from kvstore.base.listeners import (
     reserved_files,
 )
 from kvstore.base.sockets import bind_name, bind_tcp, bind_unix
+from tests.support.time_limits import until_async
 
 uvloop = pytest.importorskip("uvloop")
 
@@ -86,12 +87,6 @@ async def exchange(address: Any, host_number: int = 1) -> tuple[bytes, asyncio.S
         return b"", writer
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 def test_accepted_connections_are_served_and_counted(run: Any, tmp_path: Path) -> None:
     async def test() -> None:
         tcp, unix = bind_tcp("127.0.0.1", 0), bind_unix(tmp_path / "s")
@@ -106,7 +101,7 @@ def test_accepted_connections_are_served_and_counted(run: Any, tmp_path: Path) -
         response, writer = await exchange(str(tmp_path / "s"))
         assert response == b"hello 0"
         writers[0].close()
-        await until(lambda: counts_for("counted").connected == 3)
+        await until_async(lambda: counts_for("counted").connected == 3)
         listener_under_test.close()
         listener_under_test.close()
         with pytest.raises(OSError):
@@ -114,7 +109,7 @@ def test_accepted_connections_are_served_and_counted(run: Any, tmp_path: Path) -
         writers[1].write(b"and")
         for each in (*writers, writer):
             each.close()
-        await until(lambda: counts_for("counted").connected == 0)
+        await until_async(lambda: counts_for("counted").connected == 0)
 
     run(test())
 
@@ -152,12 +147,14 @@ def test_file_descriptors_are_reserved_for_the_member(
         # Connections are accepted again once descriptors are free.
         for writer in served[:10]:
             writer.close()
-        await until(can_accept)
+        await until_async(can_accept)
         response, writer = await exchange(address)
         assert response
         for each in (*served, *refused, writer, *(writer for _, writer in found)):
             each.close()
-        await until(lambda: counts_for("full").connected == counts_for("small").connected == 0)
+        await until_async(
+            lambda: counts_for("full").connected == counts_for("small").connected == 0
+        )
         full.close()
         small.close()
 
@@ -184,7 +181,7 @@ def test_busy_address_is_rejected_when_descriptors_run_low(
             writers.append(writer)
         for each in writers:
             each.close()
-        await until(lambda: not listeners._connections_by_address)
+        await until_async(lambda: not listeners._connections_by_address)
         assert counts_for("popular").connected == 0
         listener_under_test.close()
 
@@ -209,7 +206,7 @@ def test_client_that_never_reads_is_disconnected(run: Any, monkeypatch: pytest.M
         with socket.create_connection(tcp.getsockname()):
             async with asyncio.timeout(60):
                 await ended.wait()
-        await until(lambda: counts_for("talkative").connected == 0)
+        await until_async(lambda: counts_for("talkative").connected == 0)
         listener_under_test.close()
 
     run(test())

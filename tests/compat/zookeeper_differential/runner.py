@@ -14,8 +14,9 @@ from pathlib import Path
 from tests.compat.zookeeper_differential.scenarios import SCENARIOS, SECURED_SCENARIOS
 from tests.compat.zookeeper_differential.transcript import Transcript
 from tests.compat.zookeeper_differential.workload import Round
+from tests.support.ports import free_ports
 from tests.support.real_zookeeper import SMALL_JVM, real_zookeeper
-from tests.support.servers import free_ports, make_cluster
+from tests.support.servers import make_cluster
 from tests.support.zookeeper_security import Security
 
 ROUND_OPERATIONS = 500

@@ -30,8 +30,8 @@ from tests.support.policies.layout import DETECTING, Layout, name_of
 from tests.support.policies.model import Listener, Request, Resource
 from tests.support.policies.servers import Servers
 from tests.support.policies.tokens import on_the_wire
+from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH
-from tests.support.servers import free_ports
 from tests.support.time_limits import until, within_s
 from tests.unit.registry.cluster import register
 

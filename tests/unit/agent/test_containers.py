@@ -17,9 +17,9 @@ from kvstore.agent.containers.labels import Host, services_of
 from kvstore.agent.containers.reconciler import ContainerReconciler
 from kvstore.model.checks.spec import HttpProbe
 from kvstore.model.checks.thresholds import CheckStatus
+from tests.support.event_loops import run_simulated
 from tests.support.fake_engine import FakeEngine, container_info
 from tests.unit.agent.test_registration import Cluster
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 HOST = Host(address="10.0.0.5", zone="a")
 WEB = {"kvstore.service": "web"}
@@ -284,8 +284,7 @@ def test_container_that_survives_its_stop_signal_is_resumed(
         task.cancel()
         await reconciler.release()
 
-    with asyncio.Runner(loop_factory=LeapingLoop) as runner:
-        runner.run(go())
+    run_simulated(go())
 
 
 def non_heartbeat_calls(cluster: Cluster) -> list[str]:

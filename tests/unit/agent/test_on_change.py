@@ -25,7 +25,7 @@ from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, re
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
+from tests.support.event_loops import SimulatedLoop
 
 PAYMENT, CART = parse_services(["payment", "cart.shop"], "default")
 
@@ -273,13 +273,6 @@ class Connection:
     timeout_s = 5.0
 
 
-class StillLoop(LeapingLoop):
-    """A loop with purely simulated time, so that host load has no effect."""
-
-    def time(self) -> float:
-        return self.leaps.leapt_s
-
-
 class Harness:
     """Runs the command loop in simulated time with fake readers."""
 
@@ -335,7 +328,7 @@ class Harness:
                 signal.raise_signal(signal.SIGTERM)
             return await running
 
-        with asyncio.Runner(loop_factory=StillLoop) as runner:
+        with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
             return runner.run(played())
 
 

@@ -26,7 +26,8 @@ from kvstore.client.registry import (
 )
 from kvstore.errors import Code
 from kvstore.model.instances import ISSUERS
-from tests.unit.store.node.on_loop import in_simulated_time
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 
 HEADER = RegistryHeader()
 PAYMENT = Instance(service="payment", id="p1", address="h", ports={"main": 1}, ttl_s=1, grace_s=2)
@@ -84,12 +85,6 @@ def make_registration(cluster: Cluster, **fields: Any) -> Registration:
     return Registration(calls, replace(PAYMENT, **fields), rng=lambda: 0.5)
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(8):
-        while not holds():  # noqa: ASYNC110 - nothing tells us
-            await asyncio.sleep(0.002)
-
-
 def result(name: str, status: Status) -> CheckResult:
     return CheckResult(name, status, "output", 0)
 
@@ -99,7 +94,7 @@ def test_heartbeats_are_sent_until_deregistration() -> None:
         cluster = Cluster()
         one = make_registration(cluster)
         one.start()
-        await until(lambda: cluster.calls.count("heartbeat") == 3)
+        await until_async(lambda: cluster.calls.count("heartbeat") == 3)
         assert await one.deregister("enough", 2.0)
         assert cluster.calls == ["register UP", *["heartbeat"] * 3, "deregister: enough (2.0)"]
 
@@ -111,16 +106,16 @@ def test_lost_registration_is_restored_with_the_current_state() -> None:
         cluster = Cluster()
         one = make_registration(cluster, reported=Status.STARTING)
         one.start()
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         one.report(Status.UP, {"http": result("http", Status.UP)})
-        await until(lambda: "http UP" in cluster.calls)
+        await until_async(lambda: "http UP" in cluster.calls)
         cluster.instance = None
-        await until(lambda: cluster.calls[-1] == "http UP" and "register UP" in cluster.calls)
+        await until_async(lambda: cluster.calls[-1] == "http UP" and "register UP" in cluster.calls)
         assert cluster.calls.count("http UP") == 2, "results are resent after registering again"
         # A status report also detects the loss.
         cluster.instance = None
         one.report(Status.DOWN, {"http": result("http", Status.DOWN)})
-        await until(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
+        await until_async(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
         await one.deregister("", 0.0)
 
     asyncio.run(run())
@@ -131,12 +126,12 @@ def test_metadata_change_registers_again() -> None:
         cluster = Cluster()
         one = make_registration(cluster, reported=Status.STARTING)
         one.start()
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         one.report(Status.UP, {"http": result("http", Status.UP)})
-        await until(lambda: "http UP" in cluster.calls)
+        await until_async(lambda: "http UP" in cluster.calls)
         one.set_metadata({"tls": "yes"})
-        await until(lambda: cluster.instance and cluster.instance.metadata == {"tls": "yes"})
-        await until(lambda: "heartbeat" in cluster.calls)
+        await until_async(lambda: cluster.instance and cluster.instance.metadata == {"tls": "yes"})
+        await until_async(lambda: "heartbeat" in cluster.calls)
         assert await one.deregister("enough", 0.0)
         changes = [each for each in cluster.calls if each.startswith("register")]
         assert changes == ["register STARTING", "register UP"]
@@ -149,17 +144,17 @@ def test_worst_result_is_reported_first_and_none_twice() -> None:
         cluster = Cluster()
         one = make_registration(cluster, reported=Status.STARTING)
         one.start()
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         results = {
             "a": result("a", Status.UP),
             "b": result("b", Status.DEGRADED),
             "c": result("c", Status.UP),
         }
         one.report(Status.DEGRADED, results)
-        await until(lambda: "c UP" in cluster.calls)
+        await until_async(lambda: "c UP" in cluster.calls)
         for _ in range(3):
             one.report(Status.DEGRADED, results)
-        await until(lambda: "heartbeat" in cluster.calls)
+        await until_async(lambda: "heartbeat" in cluster.calls)
         sent = [call for call in cluster.calls if call != "heartbeat"]
         assert sent == ["register STARTING", "b DEGRADED", "a UP", "c UP"]
         await one.deregister("", 0.0)
@@ -172,12 +167,12 @@ def test_every_jwks_change_is_reported() -> None:
         cluster = Cluster()
         one = make_registration(cluster)
         one.start()
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         sent = f"{ISSUERS} UP"
         for count, last in enumerate(("known", "unknown"), 1):
             output = f"a: unknown\nb: {last}"
             one.report(Status.UP, {ISSUERS: replace(result(ISSUERS, Status.UP), output=output)})
-            await until(lambda count=count: cluster.calls.count(sent) == count)
+            await until_async(lambda count=count: cluster.calls.count(sent) == count)
         await one.deregister("", 0.0)
 
     asyncio.run(run())
@@ -188,11 +183,11 @@ def test_draining_survives_reregistration() -> None:
         cluster = Cluster()
         one = make_registration(cluster)
         one.start()
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         one.drain("it is stopped")
-        await until(lambda: "heartbeat" in cluster.calls)
+        await until_async(lambda: "heartbeat" in cluster.calls)
         cluster.instance = None
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         await one.release()
         sent = [call for call in cluster.calls if call != "heartbeat"]
         assert sent == ["register UP", "DRAINING: it is stopped", "register DRAINING"]
@@ -206,12 +201,12 @@ def test_resume_restores_the_check_status() -> None:
         cluster = Cluster()
         one = make_registration(cluster)
         one.start()
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         one.drain("it is stopped")
-        await until(lambda: "DRAINING: it is stopped" in cluster.calls)
+        await until_async(lambda: "DRAINING: it is stopped" in cluster.calls)
         one.report(Status.DEGRADED, {"http": result("http", Status.DEGRADED)})
         one.resume("it goes on")
-        await until(lambda: "http DEGRADED" in cluster.calls)
+        await until_async(lambda: "http DEGRADED" in cluster.calls)
         await one.release()
         sent = [call for call in cluster.calls if call != "heartbeat"]
         assert sent[2:] == ["DEGRADED: it goes on", "http DEGRADED"]
@@ -227,13 +222,13 @@ def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture)
         cluster.fails = UnavailableError("unreachable")
         one = make_registration(cluster)
         one.start()
-        await until(lambda: len(cluster.calls) >= 3)
+        await until_async(lambda: len(cluster.calls) >= 3)
         cluster.fails = None
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         cluster.fails = UnavailableError("unreachable")
-        await until(lambda: cluster.calls.count("heartbeat") >= 2)
+        await until_async(lambda: cluster.calls.count("heartbeat") >= 2)
         cluster.fails = None
-        await until(lambda: caplog.text.count("the cluster is available again") == 2)
+        await until_async(lambda: caplog.text.count("the cluster is available again") == 2)
         await one.deregister("", 0.0)
 
     asyncio.run(run())
@@ -263,13 +258,13 @@ def test_later_rejection_is_retried(
         cluster = Cluster()
         one = make_registration(cluster)
         task = one.start()
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         cluster.instance = None
         cluster.fails = KvError("no namespace", code=Code.NOT_FOUND)
-        await until(lambda: len(cluster.calls) >= 4)
+        await until_async(lambda: len(cluster.calls) >= 4)
         assert not task.done()
         cluster.fails = None
-        await until(lambda: cluster.instance)
+        await until_async(lambda: cluster.instance)
         await one.deregister("", 0.0)
 
     asyncio.run(run())
@@ -317,7 +312,7 @@ def test_deregister_returns_whether_all_acknowledged(
         cluster.acknowledged = acknowledged
         one = make_registration(cluster)
         one.start()
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         assert await one.deregister("end", 1.0) is everyone
 
     asyncio.run(run())
@@ -330,7 +325,7 @@ def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> No
         cluster = Cluster()
         one = make_registration(cluster)
         one.start()
-        await until(lambda: one.registered)
+        await until_async(lambda: one.registered)
         cluster.fails = UnavailableError("unreachable")
         assert not await one.deregister("end", 0.1)
 
@@ -338,7 +333,7 @@ def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("change", ["check", "drain", "resume"])
-@in_simulated_time
+@on_loop
 async def test_a_change_with_an_unknown_outcome_can_be_undone(change):
     cluster = Cluster()
     one = make_registration(cluster, ttl_s=600)
@@ -365,7 +360,7 @@ async def test_a_change_with_an_unknown_outcome_can_be_undone(change):
     await one.release()
 
 
-@in_simulated_time
+@on_loop
 async def test_a_reload_waits_for_the_result_that_is_being_sent():
     class Slow(Cluster):
         async def set_status(self, *arguments, **options):

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 @on_loop

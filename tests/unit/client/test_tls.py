@@ -24,7 +24,7 @@ from kvstore.client.tls_diagnostics import diagnose
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(scope="module")

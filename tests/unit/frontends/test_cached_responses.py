@@ -36,9 +36,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.response_cache import CacheSection
 from kvstore.registry.service import RegistryService
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends, http_frontends
-from tests.unit.store.node.on_loop import on_loop
 
 SERVICES = ("web", "db")
 NODES = ("n1", "10.0.0.1", "10.0.0.2")

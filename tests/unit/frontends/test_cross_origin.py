@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.extensions.consul.app import make_app as consul
 from kvstore.extensions.eureka.app import make_app as eureka
+from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
 from tests.unit.extensions.eureka.eureka import record
-from tests.unit.store.node.on_loop import on_loop
 
 PAGE = {"Origin": "http://somewhere.example", "Sec-Fetch-Site": "cross-site"}
 REBOUND = {"Origin": "http://evil.example", "Host": "evil.example", "Sec-Fetch-Site": "same-origin"}

@@ -6,10 +6,10 @@ import pytest
 
 from kvstore.extensions.consul import app as consul
 from kvstore.extensions.eureka import app as eureka
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
 from tests.unit.frontends.test_stalled_renewals import DATA_CENTER, Client
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 CHECKS = [{"CheckID": each, "TTL": "1h", "Status": "passing"} for each in ("one", "two")]
 CONSUL = [
@@ -44,7 +44,7 @@ EUREKA = [
 
 @pytest.mark.patches
 @pytest.mark.parametrize(("api", "requests"), [(consul, CONSUL), (eureka, EUREKA)])
-@on_leaping_loop
+@on_loop
 async def test_a_denied_request_holds_no_key_while_it_waits(tmp_path, monkeypatch, api, requests):
     async with http_frontends(tmp_path, api.make_app, "a", "b", "c") as opened:
         follower = await opened.world.follower()

@@ -28,9 +28,9 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.node.users import MEMBER
 from tests.fuzz.sockets import FakeSocket, settle
+from tests.support.event_loops import on_loop
 from tests.support.fast_path import Site, get, put, responses_in, serving_site
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
 
 VALUE = get("/value")
 BLOCKING = get("/value?index=1", "Token: good")
@@ -132,13 +132,13 @@ async def test_a_cached_read_waits_for_a_barrier_that_starts_after_it() -> None:
         assert len(site.barriers) == 3
         assert not any(sock.written for sock in early)
         site.barriers[0].set_result(None)
-        await until(lambda: all(bodies(sock) == [b"1  None"] for sock in early))
+        await until_async(lambda: all(bodies(sock) == [b"1  None"] for sock in early))
         site.barriers[1].set_exception(EtcdError(Code.UNAVAILABLE, "no leader"))
-        await until(lambda: all(sock.written for sock in failed))
+        await until_async(lambda: all(sock.written for sock in failed))
         assert site.fast.served == 3
         site.change()
         site.barriers[2].set_result(None)
-        await until(lambda: all(bodies(sock) == [b"2  None"] for sock in late))
+        await until_async(lambda: all(bodies(sock) == [b"2  None"] for sock in late))
 
 
 @on_loop
@@ -149,18 +149,18 @@ async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_clie
     async with serving_site() as site:
         await site.talk([put(b"a")])
         lost, pipelined, stopped = (site.connect(put(b"wait")) for _ in range(3))
-        await until(lambda: site.waiting == 3)
+        await until_async(lambda: site.waiting == 3)
         lost.lose()
-        await until(lambda: site.waiting == 2)
+        await until_async(lambda: site.waiting == 2)
         pipelined.feed(put(b"unusual"))
         await site.idle(pipelined)
         assert (site.writes, site.handled) == ([b"a", *[b"wait"] * 3], 4)
         site.change()
-        await until(lambda: len(bodies(pipelined)) == 2)
+        await until_async(lambda: len(bodies(pipelined)) == 2)
         assert bodies(pipelined) == [b"stored", b"unusual"]
 
         stopped.feed(put(b"wait"))
-        await until(lambda: site.waiting == 1)
+        await until_async(lambda: site.waiting == 1)
         await site.server.stop()
         assert (bodies(stopped), bodies(lost)) == ([b"stored"] * 2, [])
         assert len(site.writes) == 6
@@ -215,7 +215,7 @@ async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
         site.fast.replays.clear()
         monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)
         await site.talk([VALUE])
-        await until(lambda: site.fast.replays.size == 0)
+        await until_async(lambda: site.fast.replays.size == 0)
 
 
 @pytest.mark.patches
@@ -247,7 +247,7 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
             await asyncio.sleep(0)
         assert not any(sock.closed for sock in blocked)
         site.change()
-        await until(lambda: all(sock.closed for sock in (busy, *blocked)))
+        await until_async(lambda: all(sock.closed for sock in (busy, *blocked)))
         assert [bodies(sock) for sock in blocked] == [[b"2 good None"]] * 2
 
 
@@ -313,7 +313,9 @@ async def test_blocking_queries_share_one_handler() -> None:
         assert not any(sock.written for sock in (*socks, pipelining))
         before = site.handled
         site.change()
-        await until(lambda: all(sock.written for sock in socks) and len(bodies(pipelining)) == 2)
+        await until_async(
+            lambda: all(sock.written for sock in socks) and len(bodies(pipelining)) == 2
+        )
         assert all(responses_in(sock.written) == responses_in(socks[0].written) for sock in socks)
         assert bodies(pipelining) == [*bodies(socks[0]), b"2  None"]
         assert site.handled == before + 1
@@ -328,7 +330,7 @@ async def test_each_blocking_query_waits_for_its_own_timeout() -> None:
         await asyncio.sleep(delay_s)
         started = loop.time()
         sock = site.connect(get("/value?index=1&short"))
-        await until(lambda: sock.written)
+        await until_async(lambda: sock.written)
         assert bodies(sock) == [b"1  None"]
         return loop.time() - started
 
@@ -345,7 +347,7 @@ async def test_parked_queries_are_authorized_again() -> None:
         site.tokens.clear()
         assert bodies((await block(site, 1))[0]) == [b"403"]
         site.change()
-        await until(lambda: all(sock.written for sock in socks))
+        await until_async(lambda: all(sock.written for sock in socks))
         assert [bodies(sock) for sock in socks[1:]] == [[b"403"]] * 2
 
 
@@ -353,7 +355,7 @@ async def test_parked_queries_are_authorized_again() -> None:
 async def test_unshared_waits_and_shutdown() -> None:
     async with serving_site() as site:
         socks = await block(site, 3, get("/value?index=1&alone")) + await block(site, 3)
-        await until(lambda: site.waiting == 4)
+        await until_async(lambda: site.waiting == 4)
         await site.server.stop()
         assert all(len(bodies(sock)) == 1 and sock.closed for sock in socks)
 
@@ -415,7 +417,7 @@ async def test_a_half_close_before_the_server_is_ready() -> None:
         sock.feed(VALUE)
         assert early.eof_received()
         early.hand_over(site._connect)
-        await until(lambda: sock.closed)
+        await until_async(lambda: sock.closed)
         assert bodies(sock) == [b"1  None"]
 
 

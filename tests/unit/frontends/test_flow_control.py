@@ -19,7 +19,7 @@ from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
 from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
 from tests.support.fast_path import get
-from tests.unit.store.node.nodes import until
+from tests.support.time_limits import until_async
 
 BODY = os.urandom(2 * 2**20)
 LIMIT = 4 * len(BODY)
@@ -105,7 +105,7 @@ async def serving() -> AsyncIterator[Callable[..., Client]]:
     try:
         with ExitStack() as stack:
             yield connect
-        await until(lambda: (RESPONSE_BUDGET.bytes, RESPONSE_BUDGET.blocked) == (0, {}))
+        await until_async(lambda: (RESPONSE_BUDGET.bytes, RESPONSE_BUDGET.blocked) == (0, {}))
     finally:
         for server in servers:
             await server.stop()
@@ -121,7 +121,7 @@ def test_clients_share_one_copy_of_a_body(run: Run, target: str) -> None:
         async with serving() as connect:
             assert await failures([connect(get(target)) for _ in range(2)]) == 0
             clients = [connect(get(target)) for _ in range(12)]
-            await until(lambda: len(RESPONSE_BUDGET.blocked) == 12)
+            await until_async(lambda: len(RESPONSE_BUDGET.blocked) == 12)
             assert len(BODY) <= RESPONSE_BUDGET.bytes <= len(BODY) + 12 * flow_control.CHUNK_BYTES
             assert await failures(clients) == 0
 
@@ -156,7 +156,7 @@ def test_a_flood_of_clients_that_do_not_read_fails_no_reader(run: Run) -> None:
                 later = loop.time() + flow_control.BLOCKED_S
                 return sum(each.deadline > later for each in RESPONSE_BUDGET.blocked)
 
-            await until(lambda: seen_reading() == len(slow))
+            await until_async(lambda: seen_reading() == len(slow))
             stalled, failed, peak = [], 0, 0
             for _ in range(10):
                 stalled += [connect(get(each)) for each in ("/own", "/streamed")]
@@ -181,11 +181,13 @@ def test_stalled_clients_are_closed_only_above_the_budget(
         async with serving() as connect:
             before, clock = RESPONSE_BUDGET.closed, asyncio.get_running_loop().time
             clients = [connect(get("/own")) for _ in range(3)]
-            await until(lambda: len(RESPONSE_BUDGET.blocked) == 3)
-            await until(lambda: all(clock() > it.deadline + 0.1 for it in RESPONSE_BUDGET.blocked))
+            await until_async(lambda: len(RESPONSE_BUDGET.blocked) == 3)
+            await until_async(
+                lambda: all(clock() > it.deadline + 0.1 for it in RESPONSE_BUDGET.blocked)
+            )
             assert RESPONSE_BUDGET.closed == before
             clients += [connect(get("/own")) for _ in range(3)]
-            await until(lambda: RESPONSE_BUDGET.closed == before + 3)
+            await until_async(lambda: RESPONSE_BUDGET.closed == before + 3)
             assert await failures(clients) == 3
 
     run(test())

@@ -18,12 +18,12 @@ from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
 from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
 @asynccontextmanager
@@ -73,18 +73,18 @@ async def check_only_root_reads(
     [("GET", "/v1/kv/k", None), ("PUT", "/v1/txn", [{"KV": {"Verb": "get", "Key": "k"}}])],
     ids=["kv", "txn"],
 )
-@on_leaping_loop
+@on_loop
 async def test_consul_keys(tmp_path: Path, method: str, path: str, body: Any) -> None:
     await check_only_root_reads(tmp_path, method, path, body, "c2VjcmV0")
 
 
 @pytest.mark.parametrize("path", ["health/service/web?consistent", "query/q/execute"])
-@on_leaping_loop
+@on_loop
 async def test_consul_catalog(tmp_path: Path, path: str) -> None:
     await check_only_root_reads(tmp_path, "GET", f"/v1/{path}", None, "10.9.9.9")
 
 
-@on_leaping_loop
+@on_loop
 async def test_zookeeper_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
         leader, follower = await nodes.leader(), servers[1]._node
@@ -102,7 +102,7 @@ async def test_zookeeper_sessions(tmp_path: Path) -> None:
         assert root.connected.session in follower.machine.leases
 
 
-@on_leaping_loop
+@on_loop
 async def test_mesh_authorities(tmp_path: Path) -> None:
     cipher = SecretCipher(str(write_keys(tmp_path / "secrets.keys", 0)))
     await cipher.open()
@@ -118,7 +118,7 @@ async def test_mesh_authorities(tmp_path: Path) -> None:
         assert results == [USER_EMPTY, b""]
 
 
-@on_leaping_loop
+@on_loop
 async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeout(
     tmp_path: Path,
 ) -> None:
@@ -130,7 +130,7 @@ async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeou
         assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
 
 
-@on_leaping_loop
+@on_loop
 async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
     async with unsecured(tmp_path) as cluster:
         leader, other = cluster.nodes["a"], cluster.nodes["c"]
@@ -160,7 +160,7 @@ async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
     ],
     ids=["lease", "member", "doctor"],
 )
-@on_leaping_loop
+@on_loop
 async def test_certificate_of_the_first_user(tmp_path: Path, path: str, message: Any) -> None:
     async with unsecured(tmp_path) as cluster:
         await asyncio.sleep(6)  # members must have been up for a while before one is added

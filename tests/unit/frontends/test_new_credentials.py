@@ -27,13 +27,13 @@ from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
 from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import zookeeper_frames as zk
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends, http_frontends
+from tests.support.time_limits import until_async
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 KV = "/etcdserverpb.KV/"
 EVERYTHING = {"key": b"\0", "range_end": b"\0", "permType": "READWRITE"}
@@ -87,7 +87,7 @@ class Cluster:
         else:
             call = self.calls.stream(method, request.SerializeToString(), caller, messages.put)
         task = asyncio.ensure_future(call)
-        await until(lambda: task.done() or not messages.empty())
+        await until_async(lambda: task.done() or not messages.empty())
         if not task.cancel():
             task.result()
         return messages.get_nowait()
@@ -122,7 +122,7 @@ async def permitted(call: Awaitable[object]) -> bool:
     return True
 
 
-@on_leaping_loop
+@on_loop
 async def test_grpc(tmp_path: Path) -> None:
     async with secured(tmp_path) as cluster:
         calls = cluster.calls
@@ -175,7 +175,7 @@ async def test_grpc(tmp_path: Path) -> None:
             await calls.call(KV + "Put", rpc_pb2.PutRequest(key=b"k"), caller)
 
 
-@on_leaping_loop
+@on_loop
 async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("k" * 64)
     options = {"sign-method": "HS256", "priv-key": str(tmp_path / "key")}
@@ -203,7 +203,7 @@ def ui_app(context: ServerContext) -> web.Application:
     ],
     ids=["consul", "consul-kv", "eureka", "http"],
 )
-@on_leaping_loop
+@on_loop
 async def test_http(tmp_path: Path, make_app: Any, method: str, path: str, body: Any) -> None:
     async with secured(tmp_path, make_app) as cluster:
 
@@ -236,7 +236,7 @@ async def test_http(tmp_path: Path, make_app: Any, method: str, path: str, body:
     ],
     ids=["kv", "txn", "catalog-txn"],
 )
-@on_leaping_loop
+@on_loop
 async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
     tmp_path: Path, path: str, body: Any, denied_status: int
 ) -> None:
@@ -261,7 +261,7 @@ async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-@on_leaping_loop
+@on_loop
 async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: bool) -> None:
     async with secured(tmp_path) as cluster:
         value = bytes(range(256)) * 400
@@ -280,7 +280,7 @@ async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: 
             assert (response.status, stored.body) == (200, value)
 
 
-@on_leaping_loop
+@on_loop
 async def test_zookeeper(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
         leader, follower = await nodes.leader(), servers[1]._node
@@ -301,7 +301,7 @@ async def test_zookeeper(tmp_path: Path) -> None:
         assert (await client.call(zk.create("/node"))).error == 0
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_path: Path) -> None:
     async with secured(tmp_path) as cluster:
         root, al = [
@@ -323,7 +323,7 @@ async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_pa
             await cluster.users("UserRevokeRole", name="al", role="all")
 
 
-@on_leaping_loop
+@on_loop
 async def test_invalid_tokens_share_reads_and_fail_promptly_without_a_quorum(
     tmp_path: Path,
 ) -> None:

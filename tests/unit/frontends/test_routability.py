@@ -38,11 +38,11 @@ from kvstore.client.registry import (
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.feeds import Batch
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.frontends.test_every_protocol import Protocols, serving
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.on_loop import on_loop
 
 LIVE: dict[str, Any] = {}
 STALE = {"stale": True}

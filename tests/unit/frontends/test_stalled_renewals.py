@@ -20,14 +20,14 @@ from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
 from tests.support import zookeeper_frames as zk
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.extensions.consul.test_acl import saved, secured
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import in_simulated_time
 
 STALL_S = 25
 """Longer than the request timeout, and than the 20 s of the shortest Consul session."""
@@ -247,7 +247,7 @@ def is_expired(entry):
 @pytest.mark.parametrize("authenticated", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @every_api
-@in_simulated_time
+@on_loop
 async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated):
     async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
         leader = await opened.world.leader()
@@ -269,7 +269,7 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated)
         assert unexpired(leader) == leases
 
 
-@in_simulated_time
+@on_loop
 async def test_nothing_of_an_acl_token_expires(tmp_path):
     async with secured(tmp_path, "a", "b", "c") as root:
         leader, stalled = (
@@ -287,7 +287,7 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
 
 @pytest.mark.parametrize("sender", ["dead", "unauthorized"])
 @every_api
-@in_simulated_time
+@on_loop
 async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sender):
     """The owner dies during one more heartbeat, or another user keeps sending its heartbeats."""
     async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
@@ -318,7 +318,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sen
         await stalling
 
 
-@in_simulated_time
+@on_loop
 async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
     async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
@@ -333,7 +333,7 @@ async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-@in_simulated_time
+@on_loop
 async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
     async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
@@ -356,7 +356,7 @@ async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
-@in_simulated_time
+@on_loop
 async def test_zookeeper_sessions_survive(tmp_path, position):
     async with serving(tmp_path, "a", "b", "c") as (_, servers):
         server, leader = servers[position], servers[0].tree.node
@@ -375,11 +375,11 @@ async def test_zookeeper_sessions_survive(tmp_path, position):
 
         await stall(server.tree.node, leader, [partial(send, n) for n in range(len(requests))], 6)
         assert set(leader.machine.leases) >= {each.connected.session for each in clients}
-        await until(lambda: dead.connected.session not in leader.machine.leases, 4)
+        await until_async(lambda: dead.connected.session not in leader.machine.leases, timeout_s=4)
 
 
 @pytest.mark.parametrize("owner", [True, False])
-@in_simulated_time
+@on_loop
 async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
     async with serving(tmp_path, "a", "b", "c") as (_, (first, second, _)):
         leader, behind = first.tree.node, second.tree.node
@@ -398,7 +398,7 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
         assert ((await resuming).connected == session) == owner
 
 
-@in_simulated_time
+@on_loop
 async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_path):
     async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
@@ -414,7 +414,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
         await stalling
 
 
-@in_simulated_time
+@on_loop
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
     async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:

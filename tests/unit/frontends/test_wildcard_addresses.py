@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.frontends.test_every_protocol import serving
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

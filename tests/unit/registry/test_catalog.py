@@ -27,6 +27,8 @@ from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
 from kvstore.store.node.member import MemberCore
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
     Observer,
@@ -35,14 +37,13 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import grant, put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import grant, put
 
 ONE = b"/kvstore/services/default/payment/one"
 VALUE = b'{"address":"10.0.0.1","port":80}'
 
 
-@on_leaping_loop
+@on_loop
 async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         for registry in cluster.registries.values():
@@ -54,7 +55,7 @@ async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None
             assert registry.catalog.entry(entry.name) is None
 
 
-@on_leaping_loop
+@on_loop
 async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -69,7 +70,7 @@ async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
         assert list(registry.catalog._by_service) == [PAYMENT]
 
 
-@on_leaping_loop
+@on_loop
 async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -95,7 +96,7 @@ async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> 
         assert (seen.wakes, all_seen.wakes) == (2, 4)
 
 
-@on_leaping_loop
+@on_loop
 async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -114,7 +115,7 @@ async def revisions(registry: Registry) -> dict[ServiceName, int]:
     return {each.name: each.revision for each in await summarize(registry.catalog, "", "")}
 
 
-@on_leaping_loop
+@on_loop
 async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -132,7 +133,7 @@ async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
         assert await revisions(await cluster.add("a")) == data
 
 
-@on_leaping_loop
+@on_loop
 async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -162,7 +163,7 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
         assert catalog.settings(PAYMENT).percent == limits.SELF_PRESERVATION_PERCENT
 
 
-@on_leaping_loop
+@on_loop
 async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -178,7 +179,7 @@ async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
         assert not catalog.has_namespace("team")
 
 
-@on_leaping_loop
+@on_loop
 async def test_sidecar_addresses(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -189,7 +190,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
         assert not registry.catalog.table(ADDRESSES_PREFIX).by_name
 
 
-@on_leaping_loop
+@on_loop
 async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -221,7 +222,7 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -239,7 +240,7 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -260,14 +261,14 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
                 register(node, payment(100, ttl_s=60)),
                 deregister(node, InstanceName(*PAYMENT, "payment-3")),
             )
-            await until(lambda: seen.reloads)
+            await until_async(lambda: seen.reloads)
         service = registry.catalog.service(PAYMENT)
         assert service is not None
         assert sorted(service.entries) == sorted(f"payment-{n}" for n in (0, 4, 5, 6, 7, 8, 9, 100))
         assert registry.catalog.instances == 8
 
 
-@on_leaping_loop
+@on_loop
 async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
     small = {"snapshot_count": 50, "snapshot_catchup_entries": 10, "snapshot_min_wal_bytes": 0}
     async with registry_cluster(tmp_path, "a", "b", "c", **small) as made:
@@ -282,12 +283,12 @@ async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
         cluster = made.nodes.urls("a", "b", "c")
         await made.nodes.start(name, cluster)
         back = await made.add(name)
-        await until(lambda: back.catalog.instances == 5)
+        await until_async(lambda: back.catalog.instances == 5)
         assert back.node.machine.clock_ms == leader.node.machine.clock_ms
         assert await revisions(back) == await revisions(leader)
 
 
-@on_leaping_loop
+@on_loop
 async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -306,7 +307,7 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
         assert catalog.revision == before
 
 
-@on_leaping_loop
+@on_loop
 async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         left = await cluster.leader()
@@ -315,7 +316,7 @@ async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
             if registry is not left:
                 await registry.stop()
                 await registry.node.stop()
-        await until(lambda: not left.node.leader_id)
+        await until_async(lambda: not left.node.leader_id)
         await asyncio.sleep(2.5)
         entry = left.catalog.entry(InstanceName(*PAYMENT, "payment-1"))
         assert entry is not None
@@ -325,7 +326,7 @@ async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
             await grant(left.node, 5)
 
 
-@on_leaping_loop
+@on_loop
 async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -346,7 +347,7 @@ async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_new_member_is_not_ready_until_caught_up(
     tmp_path: Path,
 ) -> None:
@@ -369,7 +370,7 @@ async def test_new_member_is_not_ready_until_caught_up(
         assert registry.catalog.instances == 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -388,7 +389,7 @@ async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> No
         assert catalog.service_names("", "pay") == [PAYMENT]
 
 
-@on_leaping_loop
+@on_loop
 async def test_service_list_is_of_one_revision(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()

@@ -16,16 +16,16 @@ from kvstore.store.node.callbacks import Done
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
+from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import Observer, payment, registry_cluster
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 
 def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
     return BatchItem(key, expected, BatchAction.PUT_KEEP, value)
 
 
-@on_leaping_loop
+@on_loop
 async def test_concurrent_registrations_are_batched_with_separate_results(
     tmp_path: Path,
 ) -> None:
@@ -66,7 +66,7 @@ class ManualNode:
         done(BatchResult(place, [BatchOutcome(BatchFailure.NONE, place)] * len(keys)), None)
 
 
-@in_simulated_time
+@on_loop
 async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
     node = ManualNode()
     batcher = WriteBatcher(cast("Node", node))
@@ -88,7 +88,7 @@ async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
     assert [revision for revision, _ in await asyncio.gather(*tasks)] == [0, 1, 1, 2]
 
 
-@on_leaping_loop
+@on_loop
 async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         node = cluster.registries["a"].node
@@ -102,7 +102,7 @@ async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
         assert failures == [none, conflict, none, conflict, conflict]
 
 
-@on_leaping_loop
+@on_loop
 async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", max_request_bytes=4_000) as cluster:
         node = cluster.registries["a"].node
@@ -125,7 +125,7 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
         assert not isinstance(answers[1], BaseException)
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) -> None:
     ttl_s, hosts, each = 3, 15, 40
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:

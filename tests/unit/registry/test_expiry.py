@@ -25,6 +25,8 @@ from kvstore.model.names import (
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.support.event_loops import SimulatedLoop, on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
     Observer,
@@ -35,9 +37,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
+from tests.unit.store.node.nodes import get, grant, keep_alive, put
 
 SLACK_S = 1.0
 """Allowed delay in acting on a deadline, including the commit."""
@@ -55,7 +55,7 @@ def statuses(catalog: Catalog) -> dict[str, Status]:
     return {each.id: each.status for each in service.instances()} if service else {}
 
 
-@on_leaping_loop
+@on_loop
 async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
@@ -66,18 +66,18 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
         # The member that served the write already has it in its catalog.
         assert statuses(follower.catalog) == {"payment-1": Status.UP}
         answered = loop.time()
-        await until(lambda: seen.when("unhealthy", "payment-1"))
+        await until_async(lambda: seen.when("unhealthy", "payment-1"))
         assert started + 1 <= seen.when("unhealthy", "payment-1") <= answered + 1 + SLACK_S
         down = instance(follower.catalog, "payment-1")
         assert (down.status, down.reason.code) == (Status.DOWN, "missed_heartbeat")
         assert down.reason.text == "no heartbeat for 1 s"
         # An ordinary lease keep-alive counts as a heartbeat.
         assert await keep_alive(follower.node, lease) == 3
-        await until(lambda: seen.when("recovered", "payment-1"))
+        await until_async(lambda: seen.when("recovered", "payment-1"))
         last = loop.time()
         assert await beat(leader.node, [lease]) == [3]
         heartbeat_at = loop.time()
-        await until(lambda: seen.when("expired", "payment-1"))
+        await until_async(lambda: seen.when("expired", "payment-1"))
         assert last + 1 <= seen.when("unhealthy", "payment-1") <= heartbeat_at + 1 + SLACK_S
         assert last + 3 <= seen.when("expired", "payment-1") <= heartbeat_at + 3 + SLACK_S
         assert seen.events() == ["registered", "unhealthy", "recovered", "unhealthy", "expired"]
@@ -86,7 +86,7 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
         assert follower.catalog.service(PAYMENT) is None
 
 
-@on_leaping_loop
+@on_loop
 async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -102,10 +102,10 @@ async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
             assert entry is not None
             assert entry.valid_instance.status is Status.DOWN, name
         assert await registry.service.heartbeat_async((), (large.name,)) != [0]
-        await until(lambda: statuses(registry.catalog) == {"payment-1": Status.UP})
+        await until_async(lambda: statuses(registry.catalog) == {"payment-1": Status.UP})
 
 
-@on_leaping_loop
+@on_loop
 async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", max_request_bytes=500) as cluster:
         registry = cluster.registries["a"]
@@ -122,7 +122,7 @@ async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
         assert len((await registry.service.drain(PAYMENT)).entries) == 9
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
     """A heartbeat received while DOWN is being committed succeeds, and UP follows immediately."""
     async with registry_cluster(tmp_path, "a") as cluster:
@@ -141,17 +141,17 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
             await proposed.wait()
             assert await beat(node, [lease]) == [21]
             go_on.set()
-            await until(lambda: "recovered" in seen.events())
+            await until_async(lambda: "recovered" in seen.events())
             assert seen.events() == ["registered", "unhealthy", "recovered"]
             assert seen.when("recovered", "payment-1") - seen.when("unhealthy", "payment-1") < 0.5
             # It stays UP, and the next missed heartbeat is detected.
             await beat(node, [lease])
             await asyncio.sleep(0.5)
             assert instance(registry.catalog, "payment-1").status is Status.UP
-            await until(lambda: seen.events()[-1] == "unhealthy")
+            await until_async(lambda: seen.events()[-1] == "unhealthy")
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -163,7 +163,7 @@ async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
         assert seen.events() == ["registered"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
@@ -176,7 +176,7 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
         assert follower.node.revision == revision
 
 
-@on_leaping_loop
+@on_loop
 async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old = await cluster.leader()
@@ -189,12 +189,12 @@ async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
         await old.node.move_leader(heir.node.member_id, 5.0)
         await put(heir.node, b"committed")
         led = loop.time()
-        await until(lambda: seen.when("expired", "payment-1"))
+        await until_async(lambda: seen.when("expired", "payment-1"))
         assert requested + 2 <= seen.when("unhealthy", "payment-1") <= led + 2 + SLACK_S
         assert requested + 3 <= seen.when("expired", "payment-1") <= led + 3 + SLACK_S
 
 
-@on_leaping_loop
+@on_loop
 async def test_new_leader_first_applies_previous_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,7 +203,7 @@ async def test_new_leader_first_applies_previous_decisions(
         others = [each for each in cluster.registries.values() if each is not old]
         seen = Observer(others[0])
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
-        await until(lambda: seen.when("registered", "payment-1"))
+        await until_async(lambda: seen.when("registered", "payment-1"))
         network = cluster.nodes.network
         submit = old.node.write_batch_async
 
@@ -214,25 +214,25 @@ async def test_new_leader_first_applies_previous_decisions(
             return await submit(items, **more)
 
         monkeypatch.setattr(old.node, "write_batch_async", submit_and_isolate)
-        await until(lambda: network.cuts)
+        await until_async(lambda: network.cuts)
         network.without_commit_updates.clear()
         assert seen.events() == ["registered"]
-        await until(lambda: seen.when("expired", "payment-1"))
+        await until_async(lambda: seen.when("expired", "payment-1"))
         assert seen.events() == ["registered", "unhealthy", "expired"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old = await cluster.leader()
         other = await cluster.follower()
         seen = Observer(other)
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
-        await until(lambda: seen.when("unhealthy", "payment-1"))
+        await until_async(lambda: seen.when("unhealthy", "payment-1"))
         await old.stop()
         await old.node.stop()
         led = asyncio.get_running_loop().time()
-        await until(lambda: seen.when("expired", "payment-1"))
+        await until_async(lambda: seen.when("expired", "payment-1"))
         # The instance gets its full TTL and grace period again, without a second DOWN event.
         assert seen.when("expired", "payment-1") >= led + 3.5
         assert [event for event in seen.events() if event != "registered"] == [
@@ -241,7 +241,7 @@ async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
         ]
 
 
-@on_leaping_loop
+@on_loop
 async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -254,7 +254,7 @@ async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> N
         assert leases[1] in registry.node.machine.leases
 
 
-@on_leaping_loop
+@on_loop
 async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -263,7 +263,7 @@ async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
         value = b'{"address":"10.0.0.9","port":80,"ttl_s":1,"grace_s":60}'
         await put(registry.node, b"/kvstore/services/default/payment/by-hand", value, lease)
         assert instance(registry.catalog, "by-hand").status is Status.UP
-        await until(lambda: seen.when("expired", "by-hand"))
+        await until_async(lambda: seen.when("expired", "by-hand"))
         assert seen.events() == ["registered", "expired"]
 
 
@@ -274,13 +274,13 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
     return sum(each.stale and each.status is Status.UP for each in service.instances()) == count
 
 
-@on_leaping_loop
+@on_loop
 async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
-            await until(lambda: _all_stale(follower.catalog, 5))
+            await until_async(lambda: _all_stale(follower.catalog, 5))
             note = follower.catalog.self_preservation[PAYMENT].fields
             assert (note["silent"], note["of"], note["state"]) == (5, 10, "holding")
             assert (await get(follower.node, self_preservation_key(PAYMENT))).count == 1
@@ -288,7 +288,7 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
             await asyncio.sleep(1.5)
             assert _all_stale(follower.catalog, 5)
             async with beating(leader.node, leases[:1]):
-                await until(lambda: _all_stale(follower.catalog, 4))
+                await until_async(lambda: _all_stale(follower.catalog, 4))
                 data = json.dumps(
                     {**follower.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
                 )
@@ -300,12 +300,12 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
                     data.encode(),
                 )
                 await follower.node.write_batch_async([confirm])
-                await until(lambda: PAYMENT not in follower.catalog.self_preservation)
-                await until(lambda: len(statuses(follower.catalog)) == 6)
+                await until_async(lambda: PAYMENT not in follower.catalog.self_preservation)
+                await until_async(lambda: len(statuses(follower.catalog)) == 6)
                 assert seen.events("payment-1") == ["unhealthy", "expired"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_confirmed_instances_are_removed_despite_grace_period(
     tmp_path: Path,
 ) -> None:
@@ -313,8 +313,8 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
-        await until(lambda: _all_stale(registry.catalog, 3))
-        await until(lambda: PAYMENT in registry.catalog.self_preservation)
+        await until_async(lambda: _all_stale(registry.catalog, 3))
+        await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         data = json.dumps(
             {**registry.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
         )
@@ -328,7 +328,7 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
                 )
             ]
         )
-        await until(lambda: not statuses(registry.catalog))
+        await until_async(lambda: not statuses(registry.catalog))
         for number in range(3):
             assert seen.events(f"payment-{number}")[-2:] == ["unhealthy", "expired"]
             down, removed = (
@@ -337,21 +337,21 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
             assert removed - down >= 1.0, "watchers must see DOWN first"
 
 
-@on_leaping_loop
+@on_loop
 async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, *(payment(n, grace_s=5) for n in range(4)))
-        await until(lambda: _all_stale(registry.catalog, 4))
+        await until_async(lambda: _all_stale(registry.catalog, 4))
         async with beating(registry.node, leases):
-            await until(lambda: _all_stale(registry.catalog, 0))
-            await until(lambda: PAYMENT not in registry.catalog.self_preservation)
+            await until_async(lambda: _all_stale(registry.catalog, 0))
+            await until_async(lambda: PAYMENT not in registry.catalog.self_preservation)
             assert set(statuses(registry.catalog).values()) == {Status.UP}
         assert seen.events("payment-0")[:2] == ["registered", "updated"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period(
     tmp_path: Path,
 ) -> None:
@@ -359,24 +359,24 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
-        await until(lambda: _all_stale(registry.catalog, 3))
-        await until(lambda: PAYMENT in registry.catalog.self_preservation)
+        await until_async(lambda: _all_stale(registry.catalog, 3))
+        await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         await asyncio.sleep(1.2)
         lifted = asyncio.get_running_loop().time()
         await registry.node.write_batch_async(
             [BatchItem(self_preservation_key(PAYMENT), ANY_REVISION, BatchAction.DELETE)]
         )
-        await until(lambda: seen.when("unhealthy", "payment-2"))
-        await until(lambda: seen.when("expired", "payment-2"))
+        await until_async(lambda: seen.when("unhealthy", "payment-2"))
+        await until_async(lambda: seen.when("expired", "payment-2"))
         assert seen.when("expired", "payment-2") >= lifted + 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
-        await until(lambda: _all_stale(heir.catalog, 3))
+        await until_async(lambda: _all_stale(heir.catalog, 3))
         since = heir.catalog.self_preservation[PAYMENT].fields["since"]
         ahead_ms = heir.node.wall_ms() + 3_600_000
         with patch.object(heir.node, "wall_ms", lambda: ahead_ms):
@@ -387,7 +387,7 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
         assert (note["since"], note["held_by"]) == (since, heir.node.config.name)
 
 
-@on_leaping_loop
+@on_loop
 async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None:
     """The record's write timed out, self-preservation ended, and then the write was committed."""
     async with registry_cluster(tmp_path, "a") as cluster:
@@ -396,11 +396,11 @@ async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None
         assert await beat(registry.node, [lease])
         await put(registry.node, self_preservation_key(PAYMENT), b'{"state":"holding","silent":3}')
         assert PAYMENT in registry.catalog.self_preservation
-        await until(lambda: PAYMENT not in registry.catalog.self_preservation)
+        await until_async(lambda: PAYMENT not in registry.catalog.self_preservation)
         assert statuses(registry.catalog) == {"payment-1": Status.UP}
 
 
-@on_leaping_loop
+@on_loop
 async def test_instances_stay_held_if_self_preservation_reengages_before_release_is_written(
     tmp_path: Path,
 ) -> None:
@@ -411,8 +411,8 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
         leases = await register(node, *(payment(n, grace_s=1) for n in range(6)))
         with ExitStack() as meanwhile:
             async with beating(node, leases[3:]):
-                await until(lambda: _all_stale(registry.catalog, 3))
-                await until(lambda: PAYMENT in registry.catalog.self_preservation)
+                await until_async(lambda: _all_stale(registry.catalog, 3))
+                await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
                 self_preservation = registry._expiry._services[PAYMENT].self_preservation
 
                 async def rejected(*_: Any, **__: Any) -> Any:
@@ -420,23 +420,23 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
 
                 meanwhile.enter_context(patch.object(node, "write_batch_async", rejected))
                 async with beating(node, leases[2:3]):
-                    await until(lambda: not self_preservation.engaged)
+                    await until_async(lambda: not self_preservation.engaged)
                     await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
-            await until(lambda: self_preservation.engaged)
-        await until(lambda: _all_stale(registry.catalog, 6))
+            await until_async(lambda: self_preservation.engaged)
+        await until_async(lambda: _all_stale(registry.catalog, 6))
         await asyncio.sleep(2)
         assert _all_stale(registry.catalog, 6)
         assert "unhealthy" not in seen.events()
 
 
-@on_leaping_loop
+@on_loop
 async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     """The heartbeat went to the previous leader, but this one commits the write."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, payment(1, ttl_s=1, grace_s=20))
-        await until(lambda: seen.when("unhealthy", "payment-1"))
+        await until_async(lambda: seen.when("unhealthy", "payment-1"))
         entry = registry.catalog.entry(InstanceName(*PAYMENT, "payment-1"))
         assert entry is not None
         again = entry.valid_instance.changed(
@@ -448,11 +448,11 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
         await registry.node.write_batch_async([item])
         back = seen.when("recovered", "payment-1")
         assert back
-        await until(lambda: seen.when("unhealthy", "payment-1") > back)
+        await until_async(lambda: seen.when("unhealthy", "payment-1") > back)
         assert back + 1 <= seen.when("unhealthy", "payment-1") <= back + 1 + SLACK_S
 
 
-@on_leaping_loop
+@on_loop
 async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
     """Simulates SIGSTOP and SIGCONT: heartbeats sent during the pause arrive just after it."""
     async with registry_cluster(tmp_path, "a") as cluster:
@@ -461,17 +461,17 @@ async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
         leases = await register(registry.node, payment(1, ttl_s=2, grace_s=1))
         await asyncio.sleep(1)
         loop = asyncio.get_running_loop()
-        assert isinstance(loop, LeapingLoop)
-        loop.leaps.leapt_s += 60
+        assert isinstance(loop, SimulatedLoop)
+        loop.skip(60)
         await asyncio.sleep(0.5)
         assert await beat(registry.node, leases) == [3]
         heartbeat_at = loop.time()
-        await until(lambda: seen.when("expired", "payment-1"))
+        await until_async(lambda: seen.when("expired", "payment-1"))
         assert seen.events() == ["registered", "unhealthy", "expired"]
         assert heartbeat_at + 2 <= seen.when("unhealthy", "payment-1") <= heartbeat_at + 2 + SLACK_S
 
 
-@on_leaping_loop
+@on_loop
 async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -483,40 +483,40 @@ async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> No
         assert registry.node.lease_list() == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
         await register(registry.node, *(payment(n, grace_s=1) for n in range(5)))
-        await until(lambda: set(statuses(registry.catalog).values()) == {Status.DOWN})
-        await until(lambda: registry.catalog.instances == 0)
+        await until_async(lambda: set(statuses(registry.catalog).values()) == {Status.DOWN})
+        await until_async(lambda: registry.catalog.instances == 0)
 
 
-@on_leaping_loop
+@on_loop
 async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
         async with beating(registry.node, leases[2:]):
-            await until(lambda: registry.catalog.instances == 8)
+            await until_async(lambda: registry.catalog.instances == 8)
             assert not registry.catalog.self_preservation
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         with patch.object(limits, "CLOCK_STEP_S", 0.2):
             await register(registry.node, payment(1, ttl_s=600))
             first, revision = registry.node.machine.clock_ms, registry.node.revision
-            await until(lambda: registry.node.machine.clock_ms > first + 500)
+            await until_async(lambda: registry.node.machine.clock_ms > first + 500)
             assert registry.node.revision == revision
             assert abs(registry.node.machine.clock_ms - registry.node.wall_ms()) < 2_000
 
 
-@on_leaping_loop
+@on_loop
 async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -526,7 +526,7 @@ async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> 
         for at in range(0, 3_000, 1_000):
             await register(registry.node, *many[at : at + 1_000])
         first = registry.node.revision
-        await until(lambda: registry.catalog.instances == 0, timeout_s=60.0)
+        await until_async(lambda: registry.catalog.instances == 0, timeout_s=60.0)
         assert len(registry.node.machine.leases) == 0
         # Two changes per instance, almost all in full entries.
         full = 2 * 3_000 // limits.WRITE_BATCH_ITEMS
@@ -534,7 +534,7 @@ async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> 
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_self_preservation_counts_all_due_instances_before_writing(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -544,5 +544,5 @@ async def test_self_preservation_counts_all_due_instances_before_writing(tmp_pat
             lately = [payment(n, ttl_s=1, grace_s=60) for n in range(200)]
             leases = await register(registry.node, *lately)
             await beat(registry.node, leases)  # gives all of them the same deadline
-            await until(lambda: _all_stale(registry.catalog, 200), timeout_s=20.0)
+            await until_async(lambda: _all_stale(registry.catalog, 200), timeout_s=20.0)
         assert not any("unhealthy" in seen.events(f"payment-{n}") for n in range(200))

@@ -25,6 +25,8 @@ from kvstore.registry import limits
 from kvstore.registry.health_checker import HealthChecker
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
     Observer,
@@ -32,8 +34,6 @@ from tests.unit.registry.cluster import (
     payment,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 LOOPBACK = tuple(map(network, ("127.0.0.0/8", "::1/128")))
 
@@ -97,7 +97,7 @@ def health_checker(registry: Registry) -> HealthChecker:
 
 async def ready(cluster: RegistryCluster) -> None:
     """Waits until every member sees all three checkers."""
-    await until(
+    await until_async(
         lambda: all(len(each.catalog.checkers) == 3 for each in cluster.registries.values())
     )
 
@@ -117,7 +117,7 @@ def why(registry: Registry) -> str:
     return instance.reason.text if instance is not None else ""
 
 
-@on_leaping_loop
+@on_loop
 async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> None:
     async with (
         service() as server,
@@ -128,8 +128,8 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         seen = Observer(leader)
         await leader.service.register(checked(server.port, ttl_s=1))
         name = InstanceName(*PAYMENT, "payment-1")
-        await until(lambda: server.requests >= 1)
-        await until(lambda: (find(leader) or payment(1)).check)
+        await until_async(lambda: server.requests >= 1)
+        await until_async(lambda: (find(leader) or payment(1)).check)
         instance = find(leader)
         assert instance is not None
         assert instance.check is not None
@@ -146,17 +146,17 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         assert "unhealthy" not in seen.events()
 
         server.status = 503
-        await until(lambda: status(leader) is Status.DOWN)
+        await until_async(lambda: status(leader) is Status.DOWN)
         down = find(leader)
         assert down is not None
         assert down.reason == ("check_failed", "http: HTTP 503 Test Status")
         assert not down.silent
         server.status = 429
-        await until(lambda: status(leader) is Status.DEGRADED)
+        await until_async(lambda: status(leader) is Status.DEGRADED)
         server.status = 200
-        await until(lambda: status(leader) is Status.UP)
+        await until_async(lambda: status(leader) is Status.UP)
         await server.stop()
-        await until(lambda: status(leader) is Status.DOWN)
+        await until_async(lambda: status(leader) is Status.DOWN)
         removed = find(leader)
         assert removed is not None
         assert removed.reason.text == "http: connection refused"
@@ -165,7 +165,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         await leader.service.register(checked(server.port, ttl_s=1))
         assert status(leader) is Status.DOWN
         await leader.service.deregister(name)
-        await until(
+        await until_async(
             lambda: (
                 not any(health_checker(each).assignments for each in cluster.registries.values())
             )
@@ -176,7 +176,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
 def test_handover(tmp_path: Path, crash: bool) -> None:
     """After a crash or a stop, another member resumes the heartbeats before they expire."""
 
-    @in_simulated_time
+    @on_loop
     async def go() -> None:
         names = ("a", "b", "c")
         async with (
@@ -189,7 +189,7 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
             for number in range(1, 9):
                 requested = checked(server.port, number)
                 await follower.service.register(requested)
-                await until(
+                await until_async(
                     lambda name=requested.name: any(  # type: ignore[misc]
                         name in health_checker(each).assignments
                         for each in cluster.registries.values()
@@ -211,7 +211,7 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
             def shared_out() -> bool:
                 return sum(len(health_checker(each).assignments) for each in others) == 8
 
-            await until(shared_out)
+            await until_async(shared_out)
             took_s = loop.time() - started
             assert took_s < (4.0 if crash else 1.5)
             await asyncio.sleep(3.5)  # longer than the TTL
@@ -219,12 +219,12 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
             assert all(status(others[0], number) is Status.UP for number in range(1, 9))
             server.status = 500
             for number in range(1, 9):
-                await until(lambda number=number: status(others[0], number) is Status.DOWN)  # type: ignore[misc]
+                await until_async(lambda number=number: status(others[0], number) is Status.DOWN)  # type: ignore[misc]
 
     go()
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_target_that_is_not_allowed_is_never_connected_to(tmp_path: Path) -> None:
     elsewhere = (network("10.0.0.0/8"),)
     async with (
@@ -232,19 +232,19 @@ async def test_a_target_that_is_not_allowed_is_never_connected_to(tmp_path: Path
         registry_cluster(tmp_path, "a", check_networks=elsewhere) as cluster,
     ):
         leader = await cluster.leader()
-        await until(lambda: leader.catalog.checkers)
+        await until_async(lambda: leader.catalog.checkers)
         await leader.service.register(checked(server.port))
         target = f"[::ffff:127.0.0.1]:{server.port}"
         tcp = Check(TcpProbe(target), interval_s=1.0, timeout_s=0.9, unhealthy_after=1)
         await leader.service.register(checked(server.port, 2, checks=(tcp,)))
-        await until(lambda: status(leader, 1) is status(leader, 2) is Status.DOWN)
+        await until_async(lambda: status(leader, 1) is status(leader, 2) is Status.DOWN)
         instance = find(leader)
         assert instance is not None
         assert "outside the networks that checks may reach" in instance.reason.text
         assert server.requests == 0
 
 
-@on_leaping_loop
+@on_loop
 async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -> None:
     async with (
         service() as server,
@@ -252,23 +252,23 @@ async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -
     ):
         server.status = 500
         leader = await cluster.leader()
-        await until(lambda: leader.catalog.checkers)
+        await until_async(lambda: leader.catalog.checkers)
         http = Check(HttpProbe("/"), interval_s=1.0, timeout_s=0.9)
         tcp = Check(TcpProbe(), interval_s=1.0, timeout_s=0.9)
         requested = checked(server.port, checks=(http, tcp), reported=Status.STARTING)
         await leader.service.register(requested)
         before = server.requests
-        await until(lambda: server.requests >= before + 4)
+        await until_async(lambda: server.requests >= before + 4)
         assert status(leader) is Status.STARTING, "only one of two checks has passed"
-        await until(lambda: "http: HTTP 500 Test Status" in why(leader))
+        await until_async(lambda: "http: HTTP 500 Test Status" in why(leader))
         server.status = 404
-        await until(lambda: "http: HTTP 404 Test Status" in why(leader))
+        await until_async(lambda: "http: HTTP 404 Test Status" in why(leader))
         assert status(leader) is Status.STARTING
         server.status = 200
-        await until(lambda: status(leader) is Status.UP)
+        await until_async(lambda: status(leader) is Status.UP)
 
 
-@on_leaping_loop
+@on_loop
 async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         leader = await cluster.leader()
@@ -281,7 +281,7 @@ async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("target", "prefix"), [("", TLS_CHECKERS_PREFIX), (":{}", EXTENDED_CHECKERS_PREFIX)]
 )
-@on_leaping_loop
+@on_loop
 async def test_checks_run_only_on_members_that_support_them(
     tmp_path: Path, target: str, prefix: bytes
 ) -> None:
@@ -294,22 +294,22 @@ async def test_checks_run_only_on_members_that_support_them(
         leader = await cluster.leader()
         old, new = cluster.registries["a"], cluster.registries["b"]
         both = {old.node.member_id, new.node.member_id}
-        await until(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
+        await until_async(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
         # older versions do not write this key
         unknown = checker_key(old.node.member_id, prefix)
         await leader.node.write_batch_async([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
         for number in range(1, 9):
             await leader.service.register(checked(server.port, number, checks=(tls,)))
-        await until(lambda: len(health_checker(new).assignments) == 8)
-        await until(lambda: not health_checker(old).assignments)
-        await until(lambda: status(leader) is Status.DOWN)  # the target does not support TLS
+        await until_async(lambda: len(health_checker(new).assignments) == 8)
+        await until_async(lambda: not health_checker(old).assignments)
+        await until_async(lambda: status(leader) is Status.DOWN)  # the target does not support TLS
         await health_checker(new).stop()
-        await until(lambda: leader.catalog.checkers == {old.node.member_id})
+        await until_async(lambda: leader.catalog.checkers == {old.node.member_id})
         with pytest.raises(EtcdError, match="no member that runs checks supports"):
             await leader.service.register(checked(server.port, 9, checks=(tls,)))
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_result_of_a_replaced_check_is_not_stored(tmp_path):
     async with (
         service() as old,
@@ -317,13 +317,13 @@ async def test_the_result_of_a_replaced_check_is_not_stored(tmp_path):
         registry_cluster(tmp_path, "a", check_networks=LOOPBACK) as cluster,
     ):
         registry = await cluster.leader()
-        await until(lambda: registry.catalog.checkers)
+        await until_async(lambda: registry.catalog.checkers)
         await registry.service.register(checked(old.port, ttl_s=60))
-        await until(lambda: find(registry).check)
+        await until_async(lambda: find(registry).check)
         with patch.object(HealthChecker, "_rebalance"):  # the checker notices the change late
             await registry.service.register(checked(new.port, ttl_s=60))
             old.status, old.requests = 500, 0
-            await until(lambda: old.requests >= 3)
+            await until_async(lambda: old.requests >= 3)
             assert status(registry) is Status.UP
         new.status = 500
-        await until(lambda: status(registry) is Status.DOWN)
+        await until_async(lambda: status(registry) is Status.DOWN)

@@ -17,6 +17,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.history import History, PastService, _bucket
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind, StateView
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
     Observer,
@@ -26,8 +28,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import put
 
 
 def statuses(past: PastService) -> dict[str, Status | None]:
@@ -40,10 +41,10 @@ def statuses(past: PastService) -> dict[str, Status | None]:
 async def compact(node: Node) -> None:
     request = rpc_pb2.CompactionRequest(revision=node.revision)
     await node.write_async(CommandKind.COMPACT, request.SerializeToString())
-    await until(lambda: node.machine.swept)
+    await until_async(lambda: node.machine.swept)
 
 
-@on_leaping_loop
+@on_loop
 async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -51,10 +52,10 @@ async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
         marks: dict[str, int] = {}
         [lease, _] = await register(node, payment(1, grace_s=60), payment(2, ttl_s=60))
         marks["registered"] = node.revision
-        await until(lambda: seen.when("unhealthy", "payment-1"))
+        await until_async(lambda: seen.when("unhealthy", "payment-1"))
         marks["down"] = node.revision
         await beat(node, [lease])
-        await until(lambda: seen.when("recovered", "payment-1"))
+        await until_async(lambda: seen.when("recovered", "payment-1"))
         marks["recovered"] = node.revision
         await deregister(node, InstanceName(*PAYMENT, "payment-1"), "SIGTERM")
         marks["gone"] = node.revision
@@ -90,7 +91,7 @@ async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
         assert await history.since(InstanceName(*PAYMENT, "payment-1")) == events
 
 
-@on_leaping_loop
+@on_loop
 async def test_event_filters_and_limits(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -112,7 +113,7 @@ async def test_event_filters_and_limits(tmp_path: Path) -> None:
         assert (await history.at(ServiceName("default", "none"), revision=2)).instances == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -138,7 +139,7 @@ async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -
         assert statuses(late) == {"payment-1": Status.UP}
 
 
-@on_leaping_loop
+@on_loop
 async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -169,7 +170,7 @@ async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None
         assert "not JSON" in odd.problem
 
 
-@on_leaping_loop
+@on_loop
 async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -192,7 +193,7 @@ async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("per_query", [3, 65_536])
-@on_leaping_loop
+@on_loop
 async def test_the_index_finds_what_a_scan_finds(tmp_path, monkeypatch, per_query):
     monkeypatch.setattr("kvstore.registry.history._INDEXED_PER_QUERY", per_query)
     monkeypatch.setattr("kvstore.registry.history.HISTORY_SLICE_RECORDS", 2)
@@ -244,7 +245,7 @@ async def put_instances(node: Node, service: ServiceName, count: int) -> None:
     await asyncio.gather(*(put(node, key, b"") for key in keys))
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_index_shrinks_with_a_pruned_journal(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.registry.history._INDEXED_PER_QUERY", 8)
     monkeypatch.setattr("kvstore.registry.history._SPAN_REVISIONS", 4)
@@ -264,7 +265,7 @@ async def test_the_index_shrinks_with_a_pruned_journal(tmp_path, monkeypatch):
         assert sum(map(len, history._index._spans.values())) < 25
 
 
-@on_leaping_loop
+@on_loop
 async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
     # Hashes differ in every process, so choose a service in another bucket.
     others = (ServiceName("default", f"s{n}") for n in range(9))

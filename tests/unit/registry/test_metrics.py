@@ -12,9 +12,10 @@ from kvstore.model.instances import Status
 from kvstore.registry import metrics
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
 from kvstore.registry.metrics import CatalogCollector
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import deregister, payment, register, registry_cluster
-from tests.unit.store.node.nodes import put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import put
 
 
 def gauge(collector: CatalogCollector, name: str) -> float:
@@ -22,7 +23,7 @@ def gauge(collector: CatalogCollector, name: str) -> float:
     return family.samples[0].value
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_crashed_service_is_counted_after_the_catalog_drops_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -31,8 +32,8 @@ async def test_a_crashed_service_is_counted_after_the_catalog_drops_it(
         node, collector = registry.node, CatalogCollector(registry.catalog)
         await register(node, payment(1), payment(2, service="order"))
         assert (gauge(collector, "services"), gauge(collector, "services_unavailable")) == (2, 0)
-        await until(lambda: gauge(collector, "services_unavailable") == 2)
-        await until(lambda: gauge(collector, "services") == 0)
+        await until_async(lambda: gauge(collector, "services_unavailable") == 2)
+        await until_async(lambda: gauge(collector, "services") == 0)
         assert gauge(collector, "services_lost") == 2
 
         # An orderly shutdown is not an outage, even if no scrape saw the instance.
@@ -57,7 +58,7 @@ async def test_a_crashed_service_is_counted_after_the_catalog_drops_it(
         assert gauge(collector, "services_lost") == 0
 
 
-@on_leaping_loop
+@on_loop
 async def test_scrapes_share_the_parsing_of_a_large_catalog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,8 +10,8 @@ from itertools import pairwise
 import pytest
 
 from kvstore.registry.response_cache import ResponseCache
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 
 
 def test_invalidation_removes_only_dependents() -> None:
@@ -154,5 +154,5 @@ async def test_a_value_that_is_not_freed_yet_is_never_used(clear: bool) -> None:
     late = load_all("new")
     finish.set()
     assert (set(await early), set(await late)) == ({"old"}, {"new"})
-    await until(lambda: len(section) == 599)
+    await until_async(lambda: len(section) == 599)
     assert {section.get(number) for number in range(-499, 100)} == {"new"}

@@ -11,9 +11,9 @@ import pytest
 from kvstore import errors
 from kvstore.model.instances import Status
 from kvstore.registry import expiry
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import Observer, lagging, payment, registry_cluster
-from tests.unit.store.node.on_loop import in_simulated_time
 
 
 def statuses(observer):
@@ -22,7 +22,7 @@ def statuses(observer):
 
 @pytest.mark.parametrize("missed", ["applied", "unapplied"])
 @pytest.mark.parametrize("request_", ["report", "register", "warn"])
-@in_simulated_time
+@on_loop
 async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, request_, missed):
     async with serving(tmp_path, "a", "b", "c") as consul:
         world = consul.opened.world
@@ -54,7 +54,7 @@ async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, re
         assert not leader.node.renewals.extending
 
 
-@in_simulated_time
+@on_loop
 async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
@@ -72,7 +72,7 @@ async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
 
 @pytest.mark.parametrize("older_leader", [False, True])
 @pytest.mark.parametrize("request_", ["report", "register"])
-@in_simulated_time
+@on_loop
 async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_leader):
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
@@ -102,7 +102,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
         assert statuses(changes) == [Status.DOWN, Status.DEGRADED]
 
 
-@in_simulated_time
+@on_loop
 async def test_simultaneous_reports_share_a_peer_request(tmp_path):
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, service = await cluster.leader(), (await cluster.follower()).service
@@ -116,7 +116,7 @@ async def test_simultaneous_reports_share_a_peer_request(tmp_path):
 
 
 @pytest.mark.patches
-@in_simulated_time
+@on_loop
 async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monkeypatch):
     writing = asyncio.Event()
 
@@ -144,7 +144,7 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
 
 @pytest.mark.patches
 @pytest.mark.parametrize("failure", ["conflict", "timeout"])
-@in_simulated_time
+@on_loop
 async def test_a_report_that_overtakes_the_expiry(tmp_path, monkeypatch, failure):
     writing = asyncio.Event()
 

@@ -18,9 +18,10 @@ from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Select
 from kvstore.registry.service import RegistryService
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
-from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
+from tests.unit.store.node.nodes import get, grant, keep_alive, put
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -35,7 +36,7 @@ async def names(service: RegistryService, selection: Selection = HEALTHY) -> lis
     return [entry.name.id for entry in response.entries]
 
 
-@on_leaping_loop
+@on_loop
 async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -60,7 +61,7 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
         assert decode(kv.value, ONE).version == "2"
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -74,7 +75,7 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
         assert len(service.node.lease_list()) == 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -90,7 +91,7 @@ async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path
         assert first.entry.valid_instance.ttl_s == 10
 
 
-@on_leaping_loop
+@on_loop
 async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -104,7 +105,7 @@ async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
             assert (stored.address, stored.port) == (address[:-3].strip("[]"), 80)
 
 
-@on_leaping_loop
+@on_loop
 async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -159,7 +160,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 }
 
 
-@on_leaping_loop
+@on_loop
 async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -177,7 +178,7 @@ async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> N
         assert service.node.lease_list() == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -192,7 +193,7 @@ async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
             assert not isinstance(result, Exception)
 
 
-@on_leaping_loop
+@on_loop
 async def test_heartbeats_return_ttls_and_ignore_other_leases(
     tmp_path: Path,
 ) -> None:
@@ -212,7 +213,7 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
         assert await service.heartbeat_async([one.lease], [ONE]) == [0, 0]
 
 
-@on_leaping_loop
+@on_loop
 async def test_status_override_release_and_drain(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -252,7 +253,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
             assert raised.value.code is Code.NOT_FOUND
 
 
-@on_leaping_loop
+@on_loop
 async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -282,7 +283,7 @@ async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
             await found("http", Status.OUT_OF_SERVICE)
 
 
-@on_leaping_loop
+@on_loop
 async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -298,7 +299,7 @@ async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
         assert (last.event, last.reason) == ("deregistered", ("deregistered", "moved"))
 
 
-@on_leaping_loop
+@on_loop
 async def test_selections(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -324,7 +325,7 @@ async def test_selections(tmp_path: Path) -> None:
         assert (response.fell_back, len(response.entries)) == (True, 4)
 
 
-@on_leaping_loop
+@on_loop
 async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -368,7 +369,7 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         assert not service.catalog.has_settings(PAYMENT)
 
 
-@on_leaping_loop
+@on_loop
 async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -385,7 +386,7 @@ async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> No
         assert not (await get(service.node, self_preservation_key(PAYMENT))).kvs
 
 
-@on_leaping_loop
+@on_loop
 async def test_explanations(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -429,7 +430,7 @@ async def test_explanations(tmp_path: Path) -> None:
         assert raised.value.code is Code.NOT_FOUND
 
 
-@on_leaping_loop
+@on_loop
 async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
@@ -448,7 +449,7 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
             assert await registry.service.heartbeat_async([entry.lease], [ONE]) == [20, 20]
 
 
-@on_leaping_loop
+@on_loop
 async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
@@ -457,7 +458,7 @@ async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> N
             if registry is not follower:
                 await registry.stop()
                 await registry.node.stop()
-        await until(lambda: not follower.service.has_leader)
+        await until_async(lambda: not follower.service.has_leader)
         assert await names(follower.service) == ["payment-1"]
         assert (await follower.service.explain(ONE)).routable
         outcomes = await asyncio.gather(
@@ -476,7 +477,7 @@ async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("status", [Status.DOWN, Status.DEGRADED])
 @pytest.mark.parametrize("request_", ["register", "report"])
-@in_simulated_time
+@on_loop
 async def test_an_expired_instance_reports_a_problem_in_a_full_store(tmp_path, request_, status):
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()

@@ -14,9 +14,10 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.feeds import Batch, Scope, Subscriber
 from kvstore.registry.registry import Registry
 from kvstore.registry.selection import HEALTHY, Selection
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import put, running
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -78,7 +79,7 @@ async def leave(*clients: Client) -> None:
         await each.leave()
 
 
-@on_leaping_loop
+@on_loop
 async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         a, b, c = cluster.registries.values()
@@ -109,7 +110,7 @@ async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_pa
         stream.close()
 
 
-@on_leaping_loop
+@on_loop
 async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         a, b = cluster.registries.values()
@@ -130,7 +131,7 @@ async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
         await leave(*clients)
 
 
-@on_leaping_loop
+@on_loop
 async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -139,7 +140,7 @@ async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: 
         tagged = await client(registry, "tagged", acks=False, selection=Selection(tags=("x",)))
         leaves = await client(registry, "leaves", acks=False)
         waiting = asyncio.create_task(service.drain(PAYMENT, wait_s=5))
-        await until(lambda: service.subscribers._waiting)
+        await until_async(lambda: service.subscribers._waiting)
         await leaves.leave()
         result = (await waiting).acknowledged
         assert result is not None
@@ -153,7 +154,7 @@ async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: 
         await leave(tagged, late)
 
 
-@on_leaping_loop
+@on_loop
 async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
@@ -169,7 +170,7 @@ async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
         assert result.silent_members == [away.node.member_id]
 
 
-@on_leaping_loop
+@on_loop
 async def test_restarted_member_waits_for_subscribers_to_reconnect(
     tmp_path: Path,
 ) -> None:
@@ -194,7 +195,7 @@ async def test_restarted_member_waits_for_subscribers_to_reconnect(
         await registry.stop()
 
 
-@on_leaping_loop
+@on_loop
 async def test_invalid_acknowledgments(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
@@ -211,7 +212,7 @@ async def test_invalid_acknowledgments(tmp_path: Path) -> None:
         await one.leave()
 
 
-@on_leaping_loop
+@on_loop
 async def test_unacknowledged_batches_are_bounded(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]

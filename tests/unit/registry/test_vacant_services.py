@@ -10,12 +10,12 @@ import pytest
 from kvstore.model.names import ServiceName
 from kvstore.registry import vacant_services
 from kvstore.registry.vacant_services import VacantServices
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, deregister, payment, register, registry_cluster
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_running_and_a_restarted_member_agree(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -35,7 +35,7 @@ async def test_a_running_and_a_restarted_member_agree(
         notified: list[ServiceName] = []
         restarted.listeners.append(notified.extend)
         await restarted.load()
-        await until(lambda: set(notified) == expected)
+        await until_async(lambda: set(notified) == expected)
         assert set(restarted.names) == expected
 
         notified.clear()

@@ -18,9 +18,10 @@ from kvstore.registry import limits
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress, Scope, Subscriber
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
-from tests.unit.store.node.nodes import put, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import put
 
 T = TypeVar("T")
 ONE = InstanceName(*PAYMENT, "payment-1")
@@ -69,7 +70,7 @@ def single(cluster: RegistryCluster) -> RegistryService:
     return cluster.registries["a"].service
 
 
-@on_leaping_loop
+@on_loop
 async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -98,7 +99,7 @@ async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
         assert service.watching.feeds() == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -124,7 +125,7 @@ async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
         assert "not JSON" in message.events[0].reason.text
 
 
-@on_leaping_loop
+@on_loop
 async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -139,7 +140,7 @@ async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
         assert await batch(two) is message, "the same object, so it is encoded once"
 
 
-@on_leaping_loop
+@on_loop
 async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -155,7 +156,7 @@ async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
         assert await quiet(default)
 
 
-@on_leaping_loop
+@on_loop
 async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -187,7 +188,7 @@ async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> No
         ]
 
 
-@on_leaping_loop
+@on_loop
 async def test_resume_after_revision(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -212,7 +213,7 @@ async def test_resume_after_revision(tmp_path: Path) -> None:
         assert (await batch(ahead)).is_snapshot
 
 
-@on_leaping_loop
+@on_loop
 async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -229,7 +230,7 @@ async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -
         assert clock() - started < 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -246,7 +247,7 @@ async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None
             await service.watching.subscribe(PAYMENT, HEALTHY, after_revision=1000)
 
 
-@on_leaping_loop
+@on_loop
 async def test_resume_from_too_old_revision_yields_snapshot(tmp_path: Path) -> None:
     with patch.object(limits, "RECENT_DELTAS", 3):
         async with registry_cluster(tmp_path, "a") as cluster:
@@ -262,7 +263,7 @@ async def test_resume_from_too_old_revision_yields_snapshot(tmp_path: Path) -> N
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
     tmp_path: Path,
 ) -> None:
@@ -284,7 +285,7 @@ async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
             assert feed.oldest == feed.end, "batches that all subscribers have read must be dropped"
 
 
-@on_leaping_loop
+@on_loop
 async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -310,7 +311,7 @@ async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None
         assert service.watching.feeds() == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_idle_stream_gets_progress_and_leader_loss_notifications(
     tmp_path: Path,
 ) -> None:
@@ -327,12 +328,12 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
             await leader.stop()
             await leader.node.stop()
             with patch.object(limits, "WATCH_PROGRESS_S", 60.0):
-                await until(lambda: not service.has_leader)
+                await until_async(lambda: not service.has_leader)
                 # Skip earlier notifications until the one for the lost leader.
                 assert isinstance(await soon(subscriber.next()), Progress)
 
 
-@on_leaping_loop
+@on_loop
 async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
@@ -348,10 +349,10 @@ async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
         await service.deregister(ONE)
         for subscriber in (plain, whole):
             assert events(await batch(subscriber)) == [("deregistered", "payment-1", True)]
-        await until(lambda: service.catalog.revision > revision)
+        await until_async(lambda: service.catalog.revision > revision)
 
 
-@on_leaping_loop
+@on_loop
 async def test_sliced_snapshot_is_shared_and_later_changes_are_diffed(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)

@@ -16,9 +16,9 @@ from kvstore.registry import limits
 from kvstore.registry.errors import CONTENDED, QUEUE_TIMEOUT
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
+from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import lagging, payment, registry_cluster
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 ONE = payment(1, ttl_s=3600)
 
@@ -27,7 +27,7 @@ def increment(instance: Instance, now_ms: int) -> Instance:
     return instance.changed(Reason("updated"), now_ms, version=str(int(instance.version or 0) + 1))
 
 
-@on_leaping_loop
+@on_loop
 async def test_requests_for_a_key_run_in_order_and_survive_cancellations(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         writes = cluster.registries["a"].service.writes
@@ -52,7 +52,7 @@ async def test_requests_for_a_key_run_in_order_and_survive_cancellations(tmp_pat
         await asyncio.wait_for(asyncio.gather(*opposite), 5)
 
 
-@on_leaping_loop
+@on_loop
 async def test_waiting_is_bounded_unless_the_queue_makes_progress(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -84,7 +84,7 @@ async def test_waiting_is_bounded_unless_the_queue_makes_progress(tmp_path: Path
         assert rejected.code is Code.RESOURCE_EXHAUSTED
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader = await cluster.leader()
@@ -105,7 +105,7 @@ async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> No
         assert leader.catalog.entry(ONE.name).instance.version == str(count)
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_priority_request_is_validated_and_limited(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
@@ -119,7 +119,7 @@ async def test_a_priority_request_is_validated_and_limited(tmp_path: Path) -> No
         assert service.node.clock() - started == pytest.approx(limits.PRIORITY_MAX_S, abs=0.5)
 
 
-@on_leaping_loop
+@on_loop
 async def test_an_instance_is_deregistered_while_it_becomes_persistent(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         ahead, behind = (await cluster.leader()).service, await cluster.follower()
@@ -154,7 +154,7 @@ async def test_an_instance_is_deregistered_while_it_becomes_persistent(tmp_path:
         assert (created, entry.lease, entry.instance.override) == (True, 0, None)
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_persistent_instance_gives_up_only_its_own_lease(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()

@@ -15,7 +15,7 @@ import pytest
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS, EtcdError
 from kvstore.security import passwords as module
 from kvstore.security.passwords import Passwords
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 @on_loop

@@ -24,7 +24,7 @@ from kvstore.security.pem_files import (
 )
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
 from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, IssuedCertificate
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.security.pem_files import BadFileError
 from kvstore.security.secret_encryption import DecryptionError, SecretCipher, key_id_of
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 OLD, NEW = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 

@@ -33,7 +33,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment, on_path
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run

@@ -12,8 +12,9 @@ from kvstore.extensions.backups import mark_recorder
 from kvstore.extensions.backups.mark_recorder import MarkRecorder, recording_marks
 from kvstore.store.backup.time_marks import TimeMark, unpack_marks
 from kvstore.store.node.node import Node
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import put, running
 
 
 def test_marks_are_merged_limited_and_never_from_the_future(
@@ -55,8 +56,8 @@ async def test_member_copies_missed_marks_from_a_peer(
         async with recording_marks(first):
             for _ in range(4):
                 await put(first, b"k")
-                await until(lambda: first.revision in marked_revisions(first))
-            await until(lambda: len(late.connected_members) == 2)
+                await until_async(lambda: first.revision in marked_revisions(first))
+            await until_async(lambda: len(late.connected_members) == 2)
             async with recording_marks(late):
-                await until(lambda: marked_revisions(late) >= {2, 3, 4, 5})
+                await until_async(lambda: marked_revisions(late) >= {2, 3, 4, 5})
         assert first.revision == 5

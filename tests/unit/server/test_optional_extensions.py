@@ -19,7 +19,7 @@ import kvstore
 from kvstore.base.extension import installed
 from kvstore.client import Client
 from tests.support.builds import environment
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 SERVE = """
 import json, logging, sys

@@ -19,11 +19,11 @@ from kvstore.client import Client
 from kvstore.client.registry import Instance
 from kvstore.extensions.consul.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
+from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s
 from tests.unit.extensions.consul.api import serving
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_daemon import address, log  # noqa: F401
-from tests.unit.store.node.on_loop import on_loop
 
 MEMBER_PACKAGES = (
     "kvstore.frontends",

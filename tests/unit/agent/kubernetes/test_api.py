@@ -19,7 +19,7 @@ from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.access import ApiAccess, from_file
 from kvstore.agent.kubernetes.api import Api
 from tests.support.certificates import CertificateAuthority
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 VERSION = "client.authentication.k8s.io/v1"
 PLUGIN = {"exec": {"apiVersion": VERSION, "command": "./plugin", "installHint": "Get it."}}

@@ -23,10 +23,10 @@ from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
+from tests.support.event_loops import on_loop
 from tests.support.fake_kubernetes import FakeKubernetes
 from tests.support.kubernetes import routes
-from tests.support.time_limits import within_s
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
 
 
 class Kubernetes(FakeKubernetes):
@@ -76,7 +76,7 @@ async def publishing(
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(each.run()) for each in (*caches, publisher)]
             try:
-                await until(fake.addresses)
+                await until_async(fake.addresses)
                 yield fake, publisher
             finally:
                 for task in tasks:
@@ -97,12 +97,6 @@ def deregister(publisher: Publisher, id_: str) -> None:
     publisher.on_event(TreeEvent(TreeChange.REMOVED, 1, key))
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(within_s(3)):
-        while not holds():  # noqa: ASYNC110 - the fake has no event for this
-            await asyncio.sleep(0.005)
-
-
 @on_loop
 async def test_service_taken_over_just_before_its_deletion_survives() -> None:
     async with publishing() as (fake, publisher):
@@ -111,7 +105,7 @@ async def test_service_taken_over_just_before_its_deletion_survives() -> None:
         service["spec"]["selector"] = {"app": "cart"}
         service["metadata"]["resourceVersion"] = "1"
         deregister(publisher, "a")
-        await until(lambda: fake.requests.count("/api/v1/namespaces/shop/services/cart") >= 2)
+        await until_async(lambda: fake.requests.count("/api/v1/namespaces/shop/services/cart") >= 2)
         assert (list(fake.named("services")), fake.addresses()) == (["cart"], [])
 
 
@@ -123,7 +117,7 @@ async def test_takeover_removes_only_the_agents_slices(caplog: pytest.LogCapture
         pods = {"addressType": "IPv4", "endpoints": [{"addresses": ["10.9.9.9"]}]}
         await fake.put("endpointslices", "cart-x", {"metadata": {"labels": labels}, **pods})
         await fake.put("services", "cart", service | {"spec": {"selector": {"app": "cart"}}})
-        await until(lambda: fake.addresses() == ["10.9.9.9"])
+        await until_async(lambda: fake.addresses() == ["10.9.9.9"])
     assert caplog.text.count("not managed by this agent") == 1
 
 
@@ -141,9 +135,9 @@ async def test_failed_write_is_retried_and_logged_once(caplog: pytest.LogCapture
         fake.intercept = reject_service_updates
         deregister(publisher, "a")
         register(publisher, "b", "10.0.0.2", http=80, admin=81)
-        await until(lambda: len(rejected) >= 5 and fake.addresses() == ["10.0.0.2"])
+        await until_async(lambda: len(rejected) >= 5 and fake.addresses() == ["10.0.0.2"])
         fake.intercept = lambda _: None
-        await until(lambda: fake.ports() == {"http": 80, "admin": 81})
+        await until_async(lambda: fake.ports() == {"http": 80, "admin": 81})
     assert caplog.text.count("(500)") == 1
 
 
@@ -152,9 +146,9 @@ async def test_service_survives_a_restart_of_its_only_instance() -> None:
     async with publishing(delete_delay_s=1_000) as (fake, publisher):
         before = fake.named("services")["cart"]
         deregister(publisher, "a")
-        await until(lambda: not fake.addresses())
+        await until_async(lambda: not fake.addresses())
         register(publisher, "b", "10.0.0.2")
-        await until(fake.addresses)
+        await until_async(fake.addresses)
         assert fake.named("services")["cart"] == before
 
 
@@ -177,7 +171,7 @@ async def test_no_call_fails_while_instances_restart_on_other_ports(
             calls["misplaced"] += len(reached - http)
 
         async def settled() -> None:
-            await until(lambda: fake.reached(80) == set(live.values()))
+            await until_async(lambda: fake.reached(80) == set(live.values()))
             call()
 
         http = set(live.values())
@@ -204,11 +198,11 @@ async def test_no_call_fails_while_instances_restart_on_other_ports(
 async def test_port_without_instances_is_removed_after_the_delay() -> None:
     async with publishing(delete_delay_s=0.3) as (fake, publisher):
         register(publisher, "b", "10.0.0.2", http=80, admin=81)
-        await until(lambda: "admin" in fake.ports())
+        await until_async(lambda: "admin" in fake.ports())
         clock = asyncio.get_running_loop().time
         deregistered_at = clock()
         deregister(publisher, "b")
-        await until(lambda: fake.ports() == {"http": 80})
+        await until_async(lambda: fake.ports() == {"http": 80})
         assert clock() - deregistered_at >= 0.29
 
 
@@ -219,7 +213,7 @@ async def test_port_number_that_a_user_chose_is_kept() -> None:
         ports = [{"name": "http", "port": 8000}]
         await fake.put("services", "cart", service | {"spec": service["spec"] | {"ports": ports}})
         register(publisher, "b", "10.0.0.2", http=81)
-        await until(lambda: fake.reached(8000) == {("10.0.0.1", 80), ("10.0.0.2", 81)})
+        await until_async(lambda: fake.reached(8000) == {("10.0.0.1", 80), ("10.0.0.2", 81)})
 
 
 @on_loop
@@ -238,8 +232,8 @@ async def test_service_is_deleted_only_if_the_registry_confirms_that_it_is_empty
 
     async with publishing(read=read) as (fake, publisher):
         deregister(publisher, "a")
-        await until(lambda: len(reads) >= 3)
-        await until(lambda: not fake.named("services"))
+        await until_async(lambda: len(reads) >= 3)
+        await until_async(lambda: not fake.named("services"))
 
 
 @on_loop
@@ -255,10 +249,10 @@ async def test_registry_that_is_empty_at_startup_deletes_nothing(
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(each.run()) for each in (*caches, publisher)]
             try:
-                await until(lambda: "keeping shop/old" in caplog.text)
+                await until_async(lambda: "keeping shop/old" in caplog.text)
                 assert list(fake.named("services")) == ["old"]
                 register(publisher, "a", "10.0.0.1")
-                await until(lambda: list(fake.named("services")) == ["cart"])
+                await until_async(lambda: list(fake.named("services")) == ["cart"])
             finally:
                 for task in tasks:
                     task.cancel()
@@ -279,7 +273,7 @@ async def test_watches_that_end_early_back_off() -> None:
 
         fake.intercept = end_watches
         await fake.compact()
-        await until(lambda: len(times) >= 5)
+        await until_async(lambda: len(times) >= 5)
     assert times[4] - times[3] >= 8 * work_queue.BACKOFF_MIN_S
 
 

@@ -20,8 +20,8 @@ from kvstore.client.registry import (
     deadline,
     judge,
 )
+from tests.support.event_loops import SimulatedLoop
 from tests.support.time_limits import until
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 class Clock:
@@ -36,7 +36,7 @@ class Clock:
 
 def run_in_simulated_time(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
     """Runs `work` in an event loop with simulated time, passing it the loop's clock."""
-    with asyncio.Runner(loop_factory=LeapingLoop) as runner:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         runner.run(work(runner.get_loop().time))
 
 

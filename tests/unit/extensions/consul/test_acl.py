@@ -18,10 +18,10 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine.auth.acl import Access, RuleSet
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_tokens import with_token
-from tests.unit.store.node.on_loop import on_loop
 
 
 def rules(*specs):

@@ -23,6 +23,7 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import NO_ACLS, Access, AclRecord, Rule, RuleSet
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, json_of
 from tests.unit.extensions.consul.test_acl import (
     client_with,
@@ -35,7 +36,6 @@ from tests.unit.extensions.consul.test_acl import (
 from tests.unit.extensions.consul.test_tokens import with_token
 from tests.unit.frontends.test_new_credentials import secured as secured_cluster
 from tests.unit.registry.cluster import lagging
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 READ_ALL = rules(*(f"{each}_prefix  read" for each in ("key", "node", "service", "session")))
 
@@ -112,7 +112,7 @@ async def test_a_certificate_without_a_user_gets_the_anonymous_token(tmp_path):
             assert find(CallerInfo({}, "", None, name)).user == user
 
 
-@on_leaping_loop
+@on_loop
 async def test_audit_events(tmp_path):
     log = Mock()
 
@@ -138,7 +138,7 @@ async def test_audit_events(tmp_path):
         assert secret not in repr(log.record.call_args_list)
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_replaced_secret_stops_working_on_a_lagging_member(tmp_path):
     async with secured_cluster(tmp_path) as cluster:
         app = await client_with(await root_of(cluster), "app", READ_ALL)
@@ -149,7 +149,7 @@ async def test_a_replaced_secret_stops_working_on_a_lagging_member(tmp_path):
         assert await status(app("b"), "GET", "catalog/services") == 403
 
 
-@on_leaping_loop
+@on_loop
 async def test_consistent_reads_on_a_stalled_member(tmp_path):
     async with secured_cluster(tmp_path) as cluster:
         root = await root_of(cluster)
@@ -173,7 +173,7 @@ async def test_consistent_reads_on_a_stalled_member(tmp_path):
             assert response.text.strip() in ("", "[]", "{}"), path
 
 
-@on_leaping_loop
+@on_loop
 async def test_blocked_queries_get_their_own_permissions(tmp_path):
     async with secured(tmp_path) as root:
         for path, change in (
@@ -209,7 +209,7 @@ async def test_permissions_can_be_removed_while_the_store_is_full(tmp_path):
         assert await status(root, "DELETE", f"acl/token/{app.token['AccessorID']}") == 200
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_deleted_token_learns_no_check_status_from_a_lagging_member(tmp_path):
     async with secured(tmp_path, "a", "b", "c") as root:
         leader, follower = await root.opened.world.leader(), await root.opened.world.follower()

@@ -11,10 +11,10 @@ from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.extensions.consul.importer.acls import AclImporter
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb.consul_pb2 import ImportAclResponse
+from tests.support.event_loops import on_loop
 from tests.support.fake_consul import fake_consul
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
 from tests.unit.extensions.consul.test_tokens import with_token
-from tests.unit.store.node.on_loop import on_loop
 
 
 async def copy(root, policies, tokens):

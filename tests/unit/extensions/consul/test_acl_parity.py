@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured, status
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

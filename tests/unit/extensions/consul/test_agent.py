@@ -14,10 +14,10 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import InstanceName
 from kvstore.registry.changes import WriteBatcher, Writer
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, serving
 from tests.unit.registry.cluster import lagging
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop, on_loop
 
 BODY = "Request decode failed"
 
@@ -150,7 +150,7 @@ async def test_maintenance(tmp_path: Path) -> None:
         assert (await api.rejected("agent/service/maintenance/no?enable=true"))[0] == 404
 
 
-@on_leaping_loop
+@on_loop
 async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("one", Check={"TTL": "2s", "Status": "passing"})
@@ -178,7 +178,7 @@ async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
         ("check/register", {"Name": "other", "ServiceID": "one", "TTL": "60s"}),
     ],
 )
-@in_simulated_time
+@on_loop
 async def test_a_slow_registration_does_not_revive_an_expired_check(tmp_path, path, body):
     async with serving(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.opened.world.follower()
@@ -198,7 +198,7 @@ async def test_a_slow_registration_does_not_revive_an_expired_check(tmp_path, pa
 
 
 @pytest.mark.patches
-@in_simulated_time
+@on_loop
 async def test_a_slow_write_does_not_revive_an_expired_check(tmp_path):
     async def slowly(batcher, item, submit=WriteBatcher.submit):
         await asyncio.sleep(0.5)
@@ -217,7 +217,7 @@ async def test_a_slow_write_does_not_revive_an_expired_check(tmp_path):
 
 @pytest.mark.patches
 @pytest.mark.parametrize("request_", ["fail", "warn", "register", "report"])
-@in_simulated_time
+@on_loop
 async def test_an_expired_instance_never_passes_while_it_reports_a_problem(tmp_path, request_):
     writer = WriteBatcher if request_ == "register" else Writer
 
@@ -250,7 +250,7 @@ async def test_an_expired_instance_never_passes_while_it_reports_a_problem(tmp_p
         assert seen[-1] is Status.DOWN
 
 
-@on_leaping_loop
+@on_loop
 async def test_critical_service_is_deregistered_only_if_configured(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         check = {"TTL": "1s", "DeregisterCriticalServiceAfter": "1s"}
@@ -268,7 +268,7 @@ async def test_critical_service_is_deregistered_only_if_configured(tmp_path: Pat
         assert list(await api.get("agent/services")) == ["kept"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_clock_jump_does_not_deregister_services(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         check = {"TTL": "200s", "DeregisterCriticalServiceAfter": "60s"}
@@ -283,7 +283,7 @@ async def test_clock_jump_does_not_deregister_services(tmp_path: Path) -> None:
             assert await api.get("agent/services") == {}
 
 
-@on_leaping_loop
+@on_loop
 async def test_service_at_size_limit_does_not_block_expiry_of_others(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         checks = [{"TTL": "90s", "Status": "passing"}, {"TTL": "9s", "Status": "passing"}]
@@ -363,12 +363,12 @@ async def test_http_checks_run(tmp_path: Path) -> None:
     try:
         async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
             (registry,) = api.opened.world.registries.values()
-            await until(lambda: registry.catalog.checkers)
+            await until_async(lambda: registry.catalog.checkers)
             for status in expected:
                 await api.register(status, Check={"HTTP": f"{url}/{status}", "Interval": "1s"})
 
             # Check output does not advance the index, so a blocking query cannot wait for it.
-            await until(lambda: all(each.check for each in instances_of(api)))
+            await until_async(lambda: all(each.check for each in instances_of(api)))
             checks = await api.get("health/state/any")
             found = {check["ServiceID"]: check for check in checks if check["ServiceID"]}
             assert {id_: check["Status"] for id_, check in found.items()} == expected

@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.errors import TIMEOUT
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_health_reflects_each_members_state(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         world = api.opened.world
         leader, follower = (await world.leader()).node, (await world.follower()).node
         nodes = [each.node for each in world.registries.values()]
-        await until(lambda: all(len(n.connected_members) == 2 and n.leader_id for n in nodes))
+        await until_async(lambda: all(len(n.connected_members) == 2 and n.leader_id for n in nodes))
         api = api(leader.config.name)
         health = await api.get("operator/autopilot/health")
         assert (health["Healthy"], health["FailureTolerance"]) == (True, 1)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from tests.support.event_loops import on_loop
 from tests.support.frontends import HttpResponse
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 class BlockingQuery:
@@ -122,12 +122,11 @@ async def test_removing_last_instance_wakes_query(tmp_path: Path) -> None:
         assert len(json_of(await back.woken())) == 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_wait_time_and_jitter(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         loop = asyncio.get_running_loop()
-        loop.ignore_real_time()
 
         async def timed_query(query: str) -> tuple[float, int]:
             started = loop.time()

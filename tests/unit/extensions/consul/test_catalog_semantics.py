@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, serving
-from tests.unit.store.node.on_loop import on_loop
 
 
 async def register(api: ConsulClient, node: str, id_: str = "", **fields: Any) -> None:

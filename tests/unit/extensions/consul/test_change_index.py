@@ -6,7 +6,7 @@ import asyncio
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.change_index import ChangeIndex
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 def test_index_is_never_below_last_change() -> None:

@@ -10,10 +10,10 @@ from kvstore.extensions.consul.check_definitions import CheckDefinition
 from kvstore.extensions.consul.check_states import consul_output
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe
 from kvstore.model.checks.target_policy import network
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import serving
 from tests.unit.model.checks.test_probes import closed_port
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.mark.parametrize(
@@ -37,12 +37,14 @@ async def test_failure_explains_loopback_and_omits_credentials(tmp_path: Path) -
     port = await closed_port()
     async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
         (registry,) = api.opened.world.registries.values()
-        await until(lambda: registry.catalog.checkers)
+        await until_async(lambda: registry.catalog.checkers)
         for name, host in (("loopback", "127.0.0.1"), ("own", "")):
             check = {"HTTP": f"http://user:secret@{host}:{port}/", "Interval": "1s"}
             await api.register(name, Check=check)
         services = registry.catalog.services
-        await until(lambda: all(x.check for each in services.values() for x in each.instances()))
+        await until_async(
+            lambda: all(x.check for each in services.values() for x in each.instances())
+        )
         rows = await api.get("agent/checks")
         assert rows["service:own"]["Output"] == "connection refused"
         assert rows["service:loopback"]["Output"].startswith(

@@ -9,9 +9,9 @@ from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 CHECKS = {
     "strict": {"HTTP": "https://{}/"},
@@ -46,7 +46,7 @@ async def test_members_run_tls_checks(tmp_path: Path) -> None:
     try:
         async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
             (registry,) = api.opened.world.registries.values()
-            await until(lambda: registry.catalog.checkers)
+            await until_async(lambda: registry.catalog.checkers)
             for name, requested in CHECKS.items():
                 filled = {
                     field: data.format(place) if isinstance(data, str) else data
@@ -55,7 +55,7 @@ async def test_members_run_tls_checks(tmp_path: Path) -> None:
                 await api.register(name, Check={"Interval": "1s", **filled})
 
             existing = registry.catalog.services
-            await until(
+            await until_async(
                 lambda: all(x.check for each in existing.values() for x in each.instances())
             )
             rows = await api.get("health/state/any")

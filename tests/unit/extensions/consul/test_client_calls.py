@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 class Call(NamedTuple):
@@ -246,7 +246,7 @@ async def test_responses_satisfy_real_clients(tmp_path: Path) -> None:
     try:
         async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
             (registry,) = api.opened.world.registries.values()
-            await until(lambda: registry.catalog.checkers)
+            await until_async(lambda: registry.catalog.checkers)
             wrong, session = [], ""
             for call in (*registrations(page), *READS):
                 path = call.path.replace("SESSION", session)

@@ -20,8 +20,8 @@ from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 HEARTBEAT = {"CheckID": "beat", "TTL": "1h", "Status": "passing"}
 UP = {"Name": "up", "TTL": "1h", "Status": "passing"}
@@ -63,7 +63,7 @@ async def overtake(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_registration_keeps_a_concurrent_check_update(tmp_path: Path) -> None:
     async with two_members(tmp_path) as (api, other):
         await api.register("web", Checks=[HEARTBEAT, {**UP, "CheckID": "up"}])
@@ -82,7 +82,7 @@ async def test_a_registration_keeps_a_concurrent_check_update(tmp_path: Path) ->
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_services_get_the_last_state_of_their_node(tmp_path: Path) -> None:
     async with two_members(tmp_path) as (api, other):
         await api.register("web")
@@ -95,7 +95,7 @@ async def test_services_get_the_last_state_of_their_node(tmp_path: Path) -> None
 
 @pytest.mark.patches
 @pytest.mark.parametrize(("service_id", "key"), [("web", b"/web/"), ("", b"/nodes/")])
-@on_leaping_loop
+@on_loop
 async def test_an_expiry_does_not_undo_a_later_update(
     tmp_path: Path, service_id: str, key: bytes
 ) -> None:
@@ -115,7 +115,7 @@ async def test_an_expiry_does_not_undo_a_later_update(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_an_unchanged_registration_outlasts_a_flapping_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +136,7 @@ async def test_an_unchanged_registration_outlasts_a_flapping_check(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_locking_conflicts_only_with_writes_that_affect_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,7 +169,7 @@ async def test_locking_conflicts_only_with_writes_that_affect_it(
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
-@on_leaping_loop
+@on_loop
 async def test_simultaneous_writes_to_one_key_all_succeed(tmp_path: Path, members: str) -> None:
     async with serving(tmp_path, *members) as api:
 
@@ -209,7 +209,7 @@ async def test_simultaneous_writes_to_one_key_all_succeed(tmp_path: Path, member
 
 @pytest.mark.patches
 @pytest.mark.parametrize(("source", "target"), [("web", "db"), ("web", ""), ("", "db")])
-@on_leaping_loop
+@on_loop
 async def test_a_check_moves_while_it_is_updated(tmp_path: Path, source: str, target: str) -> None:
     keys = {"web": b"/web/", "db": b"/db/", "": b"/nodes/"}
     async with two_members(tmp_path) as (api, other):
@@ -227,7 +227,7 @@ async def test_a_check_moves_while_it_is_updated(tmp_path: Path, source: str, ta
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_service_is_deregistered_while_it_is_updated(tmp_path: Path) -> None:
     async with two_members(tmp_path) as (api, other):
 
@@ -244,7 +244,7 @@ async def test_a_service_is_deregistered_while_it_is_updated(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
-@on_leaping_loop
+@on_loop
 async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(
     tmp_path: Path, members: str
 ) -> None:

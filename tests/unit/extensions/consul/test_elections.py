@@ -6,11 +6,11 @@ import asyncio
 from itertools import count
 from pathlib import Path
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         world = api.opened.world

@@ -10,13 +10,13 @@ from uuid import UUID
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.model.keys import EVENTS
+from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_events(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         assert (await frontends.get("/v1/event/list")).body == b"[]"
@@ -54,7 +54,7 @@ def index_of(event: dict[str, str]) -> int:
     return number >> 64 ^ number & (1 << 64) - 1
 
 
-@on_leaping_loop
+@on_loop
 async def test_watcher_sees_each_event_once(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         path = "/v1/event/list?name=deploy"
@@ -82,7 +82,7 @@ async def test_watcher_sees_each_event_once(tmp_path: Path) -> None:
         assert int(same.headers["X-Consul-Index"]) == index
 
 
-@on_leaping_loop
+@on_loop
 async def test_oldest_events_are_evicted(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         await frontends.put("/v1/event/fire/first")

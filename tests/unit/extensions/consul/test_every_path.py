@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.extensions.consul import response
 from kvstore.extensions.consul.app import make_app
+from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

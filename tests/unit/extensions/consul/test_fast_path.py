@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.frontends.http.fast_path import FastPath
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 CLIENT_HEADERS = (
     {"User-Agent": "Go-http-client/1.1", "Accept-Encoding": "gzip"},
@@ -114,7 +114,9 @@ async def test_blocking_queries_get_one_shared_response(tmp_path: Path) -> None:
         index, fast = await api.index("health/service/web"), fast_path(api)
         path = f"health/service/web?index={index}"
         waiting = asyncio.gather(*(api.request("GET", path) for _ in range(10)))
-        await until(lambda: sum(len(group.parked) for group in fast.waits.groups.values()) == 9)
+        await until_async(
+            lambda: sum(len(group.parked) for group in fast.waits.groups.values()) == 9
+        )
         await api.put("agent/service/deregister/web")
         for response in await waiting:
             assert json_of(response) == []

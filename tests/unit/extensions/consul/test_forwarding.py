@@ -16,10 +16,10 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.extensions.consul.forwarding import FORWARDED_BY_HEADER
 from kvstore.frontends.grpc.services.method_table import Parts
+from tests.support.event_loops import on_loop
 from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url
 from tests.support.frontends import Frontends, http_frontends
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
 
 WEB = "/v1/health/service/web"
 
@@ -72,14 +72,14 @@ async def test_blocking_queries_are_forwarded(tmp_path: Path) -> None:
         there.put("web", there.instance("a"))
         path = f"{WEB}?dc=dc2&index={there.index}&wait=30s"
         one, removed, last = (asyncio.create_task(here.get(path)) for _ in range(3))
-        await until(lambda: there.waiting == 3)
+        await until_async(lambda: there.waiting == 3)
         removed.cancel()
-        await until(lambda: there.waiting == 2)
+        await until_async(lambda: there.waiting == 2)
         there.put("web")
         assert (await one).body == (await last).body == b"[]"
         path = f"{WEB}?dc=dc2&index={there.index}&wait=30s"
         waiting = asyncio.create_task(here.get(path))
-        await until(lambda: there.waiting)
+        await until_async(lambda: there.waiting)
         await datacenters.close()
         response = await waiting
         assert (response.status, response.text[:26]) == (500, "No path to datacenter dc2:")

@@ -12,8 +12,8 @@ from kvstore.extensions.consul.key_cache import sync_keys
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import RangeResponse, WatchResponse
 from kvstore.store.node.results import ReadResult
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 
 
 class Stream:
@@ -69,7 +69,7 @@ async def test_keys_are_reloaded_when_changes_may_be_missing(monkeypatch: Any) -
     task = asyncio.create_task(
         sync_keys(member, b"/", b"0", loaded, lambda event: received.append(event.kv.key))
     )
-    await until(lambda: len(received) == 4)
+    await until_async(lambda: len(received) == 4)
     assert received == [(20, [b"/a"]), b"/b", (30, [b"/a"]), b"/b"]
     assert [each.starts_at for each in member.opened] == [21, 31], "nothing in between is missed"
     task.cancel()

@@ -15,10 +15,10 @@ from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, secured
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 def test_sorted_keys_match_a_set():
@@ -66,12 +66,12 @@ async def test_too_much_data_is_left_to_the_store(tmp_path, monkeypatch):
         node = (await api.opened.world.leader()).node
         index = KeyIndex(node, b"/k/")
         task = asyncio.create_task(index.run())
-        await until(lambda: index.ready)
+        await until_async(lambda: index.ready)
         await write(node, TxnRequest(success=[put_op(b"/k/a", bytes(2000)), put_op(b"/k/b", b"")]))
         assert (index.row(b"/k/b"), index.under(b"/k/")) == (None, None)
         assert await index.read([b"/k/b"]) == await read_values(node, [b"/k/b"])
         await write(node, TxnRequest(success=[delete_op(b"/k/a")]))
-        await until(lambda: index.under(b"/k/") == [b"/k/b"])
+        await until_async(lambda: index.under(b"/k/") == [b"/k/b"])
         task.cancel()
 
 

@@ -15,10 +15,10 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.frontends.grpc.services.method_table import Parts
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import on_loop
 
 
 async def read(frontends: Frontends, path: str, **options: Any) -> Any:

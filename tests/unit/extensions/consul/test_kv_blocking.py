@@ -7,10 +7,10 @@ from pathlib import Path
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, HttpResponse, http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import get, put
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
 def index_of(response: HttpResponse) -> int:
@@ -38,7 +38,7 @@ class BlockingQuery:
         return response
 
 
-@on_leaping_loop
+@on_loop
 async def test_only_a_change_wakes(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         await frontends.put("/v1/kv/a", data=b"one")
@@ -62,7 +62,7 @@ async def test_only_a_change_wakes(tmp_path: Path) -> None:
         assert index_of(woken) <= index_of(future) < 10**6
 
 
-@on_leaping_loop
+@on_loop
 async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         node = next(iter(frontends.world.nodes.by_name.values()))
@@ -83,7 +83,7 @@ async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
             await BlockingQuery(frontends, path, index_of(removed)).stays()
 
 
-@on_leaping_loop
+@on_loop
 async def test_destroying_a_session_wakes_queries(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         session = json_of(await frontends.put("/v1/session/create"))["ID"]
@@ -101,7 +101,7 @@ async def test_destroying_a_session_wakes_queries(tmp_path: Path) -> None:
             assert "Session" not in entry
 
 
-@on_leaping_loop
+@on_loop
 async def test_old_index(tmp_path: Path) -> None:
     """A query with an old index returns immediately only if its keys have changed since."""
     async with http_frontends(tmp_path, make_app) as frontends:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 MEMBERS = ("a", "b", "c")
 
@@ -28,7 +28,7 @@ async def count_up(api: ConsulClient, times: int) -> None:
         times -= await put_key(api, f"kv/counter?cas={entry['ModifyIndex']}", count + 1)
 
 
-@on_leaping_loop
+@on_loop
 async def test_members_agree(tmp_path: Path) -> None:
     async with serving(tmp_path, *MEMBERS) as first:
         clients = [first(name) for name in MEMBERS]
@@ -60,7 +60,7 @@ async def test_members_agree(tmp_path: Path) -> None:
         assert await put_key(clients[-1], f"kv/lock?acquire={others[1]}")
 
 
-@in_simulated_time
+@on_loop
 async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> None:
     """The key is absent before and after the lost lock, so no condition on it can fail."""
     async with serving(tmp_path, *MEMBERS) as api:
@@ -72,7 +72,7 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
         timer = old.runtime.loop._timers["tick"]
         timer.cancel()  # as in a paused process
         world.nodes.network.isolate(old.member_id)
-        await until(lambda: heir.leader_id not in (0, old.member_id))
+        await until_async(lambda: heir.leader_id not in (0, old.member_id))
         assert await put_key(current, f"kv/delayed?acquire={one}")
         await current.put(f"session/destroy/{one}")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.extensions.consul.app import make_app
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 LOCK = 3304740253564472344
 SEMAPHORE = 16210313421097356768
@@ -25,7 +25,7 @@ async def ask(frontends: Frontends, method: str, path: str, body: Any = None) ->
     return parsed, int(response.headers.get("X-Consul-Index", 0))
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_lock(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         requested = {"Name": "Consul API Lock", "TTL": "10s", "LockDelay": 15000000000}
@@ -107,7 +107,7 @@ class Contender:
         return (await ask(self.opened, "PUT", path, holders))[0]
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_semaphore(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         one, two, three = contenders = [Contender(frontends) for _ in range(3)]

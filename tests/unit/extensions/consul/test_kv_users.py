@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.extensions.consul.app import make_app
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

@@ -14,9 +14,9 @@ from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.registry.cluster import lagging, payment
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 REGISTER, DEREGISTER = "catalog/register", "catalog/deregister"
 NODE = {"Node": "n", "Address": "10.0.0.1"}
@@ -68,7 +68,7 @@ async def reset(api: ConsulClient) -> None:
         await api.put(DEREGISTER, {"Node": node["Node"]})
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         world = api.opened.world
@@ -117,7 +117,7 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
         assert (again.created, again.entry.valid_instance.override) == (True, None)
 
 
-@on_leaping_loop
+@on_loop
 async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
@@ -150,7 +150,7 @@ async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_deposed_leader_moves_all_services_of_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,7 +169,7 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
         assert db.valid_instance.address == "10.0.0.2"
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()

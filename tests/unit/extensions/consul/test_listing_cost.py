@@ -12,9 +12,9 @@ from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.names import SERVICES_PREFIX
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, rules, secured
-from tests.unit.store.node.on_loop import on_loop
 
 STATES = ("passing", "warning", "critical")
 

@@ -10,7 +10,7 @@ from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.frontends.http.api_base import ApiError
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 def state_with(path, tag):

@@ -13,9 +13,9 @@ from urllib.parse import quote
 from kvstore.extensions.consul.response import SharedBody
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 @on_loop
@@ -89,7 +89,7 @@ async def test_common_methods_and_parameters(tmp_path: Path) -> None:
             assert rejected == (400, expected_error)
 
 
-@on_leaping_loop
+@on_loop
 async def test_response_reports_missing_leader(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         await api.register("web")
@@ -99,7 +99,7 @@ async def test_response_reports_missing_leader(tmp_path: Path) -> None:
         for registry in others:
             await registry.stop()
             await registry.node.stop()
-        await until(lambda: not first.service.has_leader)
+        await until_async(lambda: not first.service.has_leader)
         old = await api.request("GET", "health/service/web")
         assert (old.headers["X-Consul-Knownleader"], old.text) == ("false", response.text)
 

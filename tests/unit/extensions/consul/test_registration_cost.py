@@ -13,8 +13,8 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import node_key
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 def body(node: str, id_: str = "web", output: str = "", **fields: Any) -> dict[str, Any]:
@@ -38,7 +38,7 @@ def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> li
     return rounds
 
 
-@on_leaping_loop
+@on_loop
 async def test_writes_and_reads_per_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +82,7 @@ async def test_concurrent_registrations_share_entries(tmp_path: Path) -> None:
             assert len((await api(member).get("catalog/node/one?consistent"))["Services"]) == 12
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_deposed_leader_does_not_register_from_its_stale_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,9 +11,9 @@ import pytest
 from kvstore.extensions.consul.model.keys import Session
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.sessions import read_session
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 TTL_CHECK = {"TTL": "30s", "Status": "passing"}
 
@@ -43,7 +43,7 @@ def test_check_fields_combine_as_in_consul() -> None:
         assert Session.read(session.stored()) == session
 
 
-@on_leaping_loop
+@on_loop
 async def test_failed_check_invalidates_its_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:
         await client.register("web", Check=TTL_CHECK)
@@ -73,7 +73,7 @@ async def test_failed_check_invalidates_its_sessions(tmp_path: Path) -> None:
         assert await remaining(client, after_s=40) == ["none"]  # the TTL checks expire
 
 
-@on_leaping_loop
+@on_loop
 async def test_sessions_depend_on_changes_through_any_member(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as client:
         node = {"Node": "n1", "Address": "10.0.0.1"}
@@ -89,7 +89,7 @@ async def test_sessions_depend_on_changes_through_any_member(tmp_path: Path) -> 
         assert await remaining(client) == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_node_records_that_lag_behind_services(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,7 +111,7 @@ async def test_node_records_that_lag_behind_services(
         assert await remaining(client) == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_users_that_share_a_node(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:
         node = {"Node": "n1", "ID": "id1", "Address": "10.0.0.1"}

@@ -10,11 +10,11 @@ import pytest
 
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.storage import Leases
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.extensions.consul.test_acl import node_of, secured
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 async def session(frontends: Frontends, **fields: Any) -> str:
@@ -34,7 +34,7 @@ async def entry(frontends: Frontends, key: str) -> Any:
     return found
 
 
-@on_leaping_loop
+@on_loop
 async def test_session_defaults_and_validation(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         plain = json_of(await frontends.put("/v1/session/create"))["ID"]
@@ -74,7 +74,7 @@ async def test_session_defaults_and_validation(tmp_path: Path) -> None:
         assert (await frontends.put("/v1/session/renew/")).text == "Missing session"
 
 
-@on_leaping_loop
+@on_loop
 async def test_session_expires_unless_renewed(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         persistent = await session(frontends)
@@ -94,7 +94,7 @@ async def test_session_expires_unless_renewed(tmp_path: Path) -> None:
         assert json_of(await frontends.get("/v1/session/list")) == []
 
 
-@on_leaping_loop
+@on_loop
 async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         one, two = await session(frontends), await session(frontends)
@@ -120,7 +120,7 @@ async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
         assert 'invalid session "missing"' in unknown.text
 
 
-@on_leaping_loop
+@on_loop
 async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         one, two = await session(frontends, LockDelay="3s"), await session(frontends)
@@ -142,7 +142,7 @@ async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
         assert await write(frontends, f"other?acquire={two}")
 
 
-@on_leaping_loop
+@on_loop
 async def test_delete_behavior_removes_keys_with_session(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         created = await session(frontends, Behavior="delete", TTL="10s")
@@ -160,7 +160,7 @@ async def test_delete_behavior_removes_keys_with_session(tmp_path: Path) -> None
         assert await write(frontends, f"mine?acquire={other}")
 
 
-@on_leaping_loop
+@on_loop
 async def test_losing_a_lock_advances_the_modify_index(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         for key, rewritten in (("a", False), ("b", True)):
@@ -177,7 +177,7 @@ async def test_losing_a_lock_advances_the_modify_index(tmp_path: Path) -> None:
             assert (await entry(frontends, key))["ModifyIndex"] > lost
 
 
-@on_leaping_loop
+@on_loop
 async def test_index_header_of_a_key_is_its_modify_index(tmp_path: Path) -> None:
     async def index(query: str) -> int:
         return int((await frontends.get(f"/v1/kv/a?{query}")).headers["X-Consul-Index"])
@@ -203,7 +203,7 @@ async def test_index_header_of_a_key_is_its_modify_index(tmp_path: Path) -> None
         assert asyncio.get_running_loop().time() - started >= 5
 
 
-@on_leaping_loop
+@on_loop
 async def test_lock_delay_is_checked_before_the_session(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         holder = await session(frontends)
@@ -228,6 +228,6 @@ async def test_abandoned_renewal_does_not_keep_a_session_alive(
         abandoned, waiting = (asyncio.create_task(Leases(node).renew(each)) for each in (1, 2))
         await asyncio.sleep(0)
         abandoned.cancel()
-        await until(lambda: 2 in forwarded)
+        await until_async(lambda: 2 in forwarded)
         waiting.cancel()
         assert 1 not in forwarded

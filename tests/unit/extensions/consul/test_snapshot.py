@@ -34,10 +34,10 @@ from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.instances import AGENT_MANAGED, Instance, consul_data, encode
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.store.node.node import Node
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 def node_of(api: ConsulClient) -> Node:
@@ -134,12 +134,14 @@ async def test_restore_replaces_only_consul_data(tmp_path: Path) -> None:
         assert node.revision == restored
 
 
-@on_leaping_loop
+@on_loop
 async def test_ttl_checks_restart_and_expired_checks_stay_critical(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         catalog = api.opened.world.registries["a"].catalog
         await api.register("old", Check={"CheckID": "old", "TTL": "2s", "Status": "passing"})
-        await until(lambda: any(x.silent for s in catalog.services.values() for x in s.instances()))
+        await until_async(
+            lambda: any(x.silent for s in catalog.services.values() for x in s.instances())
+        )
         checks = [{"CheckID": each, "TTL": "20s", "Status": "passing"} for each in "xy"]
         await api.register("web", Checks=checks)
         archive = await save(api)

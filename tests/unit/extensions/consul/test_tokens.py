@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 
 from tests.support import token_kinds
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_loop
 
 DENIED = "Permission denied: "
 

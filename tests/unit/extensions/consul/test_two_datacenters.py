@@ -12,11 +12,11 @@ import dns.rcode
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.grpc.services.method_table import Parts
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 WEB = "/v1/health/service/web"
 PLAIN = {"Accept-Encoding": "identity"}
@@ -82,7 +82,7 @@ async def by_dns(near: Frontends, far: Frontends, client: DnsClient) -> None:
     async def is_known() -> bool:
         return await client.addresses("web.service.dc2.consul") == {"10.2.0.1"}
 
-    await until(is_known)
+    await until_async(is_known)
     assert (await client.udp("none.service.dc2.consul")).rcode() == dns.rcode.NXDOMAIN
     query = {"Name": "Readers", "Service": {"Service": "web", "Tags": ["blue"]}}
     assert (await far.request("POST", "/v1/query", json=query)).status == 200

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.extensions.consul.app import make_app
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.store.node.on_loop import on_loop
 
 
 def kv(verb: str, key: str, value: bytes | None = None, **fields: Any) -> dict[str, Any]:

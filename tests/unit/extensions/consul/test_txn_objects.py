@@ -12,9 +12,9 @@ from kvstore.model.names import (
     ServiceName,
 )
 from kvstore.registry.catalog import CatalogEntry
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.on_loop import on_loop
 
 ADDRESS = "10.0.0.9"
 

@@ -12,11 +12,11 @@ from kvstore.extensions.consul.key_watches import KeyWatches
 from kvstore.extensions.consul.long_poll import Waiters
 from kvstore.frontends.http import messages
 from tests.support import token_kinds
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.extensions.consul.test_fast_path import fast_path
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 WAITERS = 3
 QUERIES = (
@@ -102,7 +102,7 @@ async def test_only_waiters_with_a_valid_token_get_the_change(
             parked = sum(len(group.parked) for group in fast_path(api).waits.groups.values())
             return len(waits) - background + parked
 
-        await until(lambda: blocked() >= len(requests))
+        await until_async(lambda: blocked() >= len(requests))
         if cause == "expiry":
             expire(api, token)
         else:
@@ -147,9 +147,9 @@ async def test_shared_response_does_not_depend_on_the_user_who_started_it(
 
         monkeypatch.setattr(KeyWatches, "shared_result", held)
         first = asyncio.create_task(al.request("GET", path))
-        await until(lambda: len(arrived) == 1)
+        await until_async(lambda: len(arrived) == 1)
         second = asyncio.create_task(root.request("GET", path))
-        await until(lambda: len(arrived) == 2)
+        await until_async(lambda: len(arrived) == 2)
         await users(change, name="al", **({"role": "root"} if change == "UserRevokeRole" else {}))
         proceed.set()
         assert (await first).status in (403, 404)

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.eureka.eureka import eureka, record
 from tests.unit.extensions.eureka.test_logins import QUICK, two_users
 from tests.unit.registry.cluster import Observer, lagging
-from tests.unit.store.node.on_loop import in_simulated_time
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from tests.unit.store.node.on_loop import in_simulated_time
         pytest.param("shop", 200, 1, 403, ["DOWN", None], id="denied with newer state"),
     ],
 )
-@in_simulated_time
+@on_loop
 async def test_a_stall_past_the_grace_period(tmp_path, user, dirty_ms, delay_s, code, statuses):
     async with eureka(tmp_path, "a", "b", "c", logins=QUICK) as client:
         world = client.frontends.world

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName
+from tests.support.event_loops import on_loop
 from tests.support.frontends import HttpResponse
 from tests.unit.extensions.eureka.eureka import JSON, MY_OWN, eureka, record
-from tests.unit.store.node.on_loop import on_loop
 
 XML_BODY = b"""<?xml version="1.0" encoding="UTF-8"?>
 <instance><hostName>h2</hostName><app>PAY</app><ipAddr>10.0.0.1</ipAddr>

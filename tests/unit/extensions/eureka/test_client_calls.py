@@ -14,8 +14,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.eureka.eureka import MY_OWN, eureka
-from tests.unit.store.node.on_loop import on_loop
 
 JSON = {"Accept": "application/json"}
 BODY = {"Content-Type": "application/json"}

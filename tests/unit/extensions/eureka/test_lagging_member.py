@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.eureka.eureka import eureka, record
 from tests.unit.registry.cluster import Observer, lagging
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_writes_are_based_on_the_current_state(tmp_path: Path) -> None:
     async with eureka(tmp_path, "a", "b", "c") as client:
         world = client.frontends.world
@@ -47,7 +47,7 @@ async def test_writes_are_based_on_the_current_state(tmp_path: Path) -> None:
         assert await client.put("apps/PAY/renewed", member=behind) == 200
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_newest_of_overlapping_registrations_wins(tmp_path: Path) -> None:
     async with eureka(tmp_path, "a", "b", "c") as client:
         for host, members in {"one": "aaa", "three": "abc", "reversed": "cba"}.items():
@@ -60,7 +60,7 @@ async def test_the_newest_of_overlapping_registrations_wins(tmp_path: Path) -> N
             assert (await client.instance(f"PAY/{host}"))["lastDirtyTimestamp"] == "900"
 
 
-@in_simulated_time
+@on_loop
 async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_path):
     async with eureka(tmp_path, "a", "b", "c") as client:
         world = client.frontends.world
@@ -83,7 +83,7 @@ async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_
         assert seen == ["STARTING"]
 
 
-@in_simulated_time
+@on_loop
 async def test_removing_an_override_does_not_revive_an_expired_instance(tmp_path):
     async with eureka(tmp_path, "a", "b", "c") as client:
         world = client.frontends.world

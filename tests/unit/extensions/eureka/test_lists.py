@@ -8,9 +8,9 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from kvstore.model.instances import Instance
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.eureka.eureka import JSON, ClientCache, eureka, record
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
@@ -132,7 +132,7 @@ async def test_deltas_add_up_to_full_list(tmp_path: Path) -> None:
             await copy.catch_up()
             assert copy.full_fetches == 1, "no client should need a full refetch"
         here, there = (client.frontends.world.registries[name].catalog for name in "ab")
-        await until(lambda: there.revision >= here.revision)
+        await until_async(lambda: there.revision >= here.revision)
         at_another = ClientCache(client, member="b")
         await at_another.fetch()
         assert before.instances.keys() == early.instances.keys() == at_another.instances.keys()

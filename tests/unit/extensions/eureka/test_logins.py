@@ -7,10 +7,10 @@ import base64
 from pathlib import Path
 
 from kvstore.security.settings import LoginConfig
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends
 from tests.unit.extensions.eureka.eureka import ClientCache, eureka, record
-from tests.unit.store.node.on_loop import on_loop
 
 QUICK = LoginConfig(bcrypt_cost=4)
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"

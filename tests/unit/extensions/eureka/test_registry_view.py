@@ -29,9 +29,9 @@ from kvstore.registry.catalog import (
 from kvstore.registry.response_cache import ResponseCache
 from kvstore.store.node.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
+from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s
 from tests.unit.extensions.eureka.eureka import ClientCache
-from tests.unit.store.node.on_loop import on_loop
 
 
 class FakeCatalog:

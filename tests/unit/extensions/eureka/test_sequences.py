@@ -6,8 +6,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from kvstore.model.names import InstanceName, ServiceName
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.eureka.eureka import MY_OWN, ClientCache, Eureka, eureka, record
-from tests.unit.store.node.on_loop import on_loop
 
 SPRING = {"Accept": "application/json, application/*+json", "Accept-Encoding": "gzip"}
 PYTHON = {"Accept-Encoding": "gzip, deflate", "Connection": "close"}

@@ -23,11 +23,11 @@ from kvstore.extensions.mesh.manifest_parser import read
 from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
+from tests.support.event_loops import on_loop
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 from tests.unit.extensions.mesh.test_lint import SERVICES
 from tests.unit.extensions.mesh.xds.client import Client, register, served
-from tests.unit.store.node.on_loop import on_loop
 
 INTERCEPTION = {
     "listen": ["0.0.0.0:15001", "[::]:15001"],

@@ -24,9 +24,9 @@ from kvstore.extensions.ui.openapi import describe
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.store.statemachine import CommandKind
+from tests.support.event_loops import on_loop
 from tests.support.site import site
 from tests.unit.extensions.ui.test_services import fetch_json
-from tests.unit.store.node.on_loop import on_loop
 
 POLICY = b"""
 apiVersion: networking.istio.io/v1

@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 
 from tests.support.builds import ROOT
+from tests.support.event_loops import on_loop
 from tests.support.pages import Page
 from tests.support.site import site
 from tests.support.tools import require
-from tests.unit.store.node.on_loop import on_loop
 
 MANUAL = ROOT / "docs/reference/http-api.md"
 THERE = "http://127.0.0.1:2381"

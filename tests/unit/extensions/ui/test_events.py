@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvstore.extensions.ui import limits
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends
 from tests.support.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
-from tests.unit.store.node.on_loop import on_loop
 
 
 class Event(NamedTuple):

@@ -10,10 +10,10 @@ from typing import Any, cast
 import pytest
 
 from kvstore.base import request_budget
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends
 from tests.support.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
-from tests.unit.store.node.on_loop import on_loop
 
 KEYS = "/api/v1/keys"
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.proxies import GatewayAck
 from kvstore.extensions.mesh.services.mesh import MeshComponents
+from tests.support.event_loops import on_loop
 from tests.support.gateway_api import gateway
 from tests.support.site import site
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

@@ -15,10 +15,10 @@ from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
 from kvstore.security.settings import LoginConfig
+from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
-from tests.unit.store.node.on_loop import on_loop
 
 QUICK: Final = LoginConfig(bcrypt_cost=4)
 PAYMENT: Final = b"/kvstore/services/default/payment/"

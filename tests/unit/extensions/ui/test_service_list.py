@@ -15,7 +15,7 @@ from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.store.node.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 pytestmark = pytest.mark.patches
 

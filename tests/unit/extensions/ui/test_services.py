@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, HttpResponse
 from tests.support.site import site
-from tests.unit.store.node.on_loop import on_loop
 
 PAYMENT = "/api/v1/services/payment"
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from tests.support.event_loops import on_loop
 from tests.support.site import site
-from tests.unit.store.node.on_loop import on_loop
 
 STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))

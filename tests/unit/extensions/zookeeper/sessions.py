@@ -10,7 +10,8 @@ from pathlib import Path
 from kvstore.extensions.zookeeper.jute import decode_connect, decode_request
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from tests.support import zookeeper_frames as zk
-from tests.unit.store.node.nodes import Nodes, running, until
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, running
 
 PREFIX = b"/zookeeper/"
 
@@ -57,7 +58,7 @@ class FakeClient:
     ) -> FakeClient:
         session = (resume.session, resume.password) if resume else (0, bytes(16))
         self.session.connect(decode_connect(zk.connect(timeout_ms, *session, last_zxid)[4:]))
-        await until(lambda: self.frames or self.closed)
+        await until_async(lambda: self.frames or self.closed)
         if self.frames:
             self.connected = zk.Connected.parse(self.frames.pop())
         return self
@@ -69,7 +70,7 @@ class FakeClient:
         self.session.process()
 
     async def receive(self, count: int) -> list[zk.Reply]:
-        await until(lambda: len(self.frames) >= count, 30)
+        await until_async(lambda: len(self.frames) >= count, timeout_s=30)
         frames, self.frames = self.frames[:count], self.frames[count:]
         return [zk.Reply(frame) for frame in frames]
 
@@ -98,7 +99,7 @@ async def serving(
         for server in servers:
             server.start()
         try:
-            await until(lambda: all(server.serving for server in servers))
+            await until_async(lambda: all(server.serving for server in servers))
             yield nodes, servers
         finally:
             await asyncio.gather(*[server.stop() for server in servers])

@@ -31,10 +31,10 @@ from kvstore.store.statemachine.znodes import (
     open_session_payload,
 )
 from tests.support.discovery_nodes import DUBBO_APPLICATION, SPRING, curator, dubbo_url
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.registry.cluster import PAYMENT, payment, registry_cluster
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 PREFIX = b"/zookeeper/"
 SESSION = 7
@@ -76,7 +76,7 @@ class Member:
         async def matches() -> bool:
             return await self.tree.scan(lambda tree: tree.children(BASE)) == sorted(names)
 
-        await until(matches)
+        await until_async(matches)
 
     async def settle(self) -> None:
         """Waits until later changes have crossed the bridge in both directions."""
@@ -85,8 +85,8 @@ class Member:
             name = InstanceName("default", "sentinel", f"n{self._sentinels}")
             await self.create(f"/services/sentinel/{name.id}", curator())
             await self.register(payment(self._sentinels, service="sentinel"))
-            await until(lambda name=name: self.catalog.entry(name))
-            await until(lambda: self.data(f"/services/sentinel/sentinel-{self._sentinels}"))
+            await until_async(lambda name=name: self.catalog.entry(name))
+            await until_async(lambda: self.data(f"/services/sentinel/sentinel-{self._sentinels}"))
 
 
 @asynccontextmanager
@@ -112,16 +112,16 @@ async def test_instance_follows_its_node(tmp_path: Path, caplog: pytest.LogCaptu
     async with members(tmp_path, "a") as (member,), member.bridge():
         await member.create(f"{BASE}/bad", b"{")
         await member.create(f"{BASE}/p1", SPRING)
-        await until(lambda: member.ports() == {"p1": 8080})
+        await until_async(lambda: member.ports() == {"p1": 8080})
         name = InstanceName(*PAYMENT, "p1")
         await member.service.override(name, Status.DRAINING)
         await member.write(SetData(f"{BASE}/p1", curator(81)), SetData(f"{BASE}/bad", b"["))
-        await until(lambda: member.ports() == {"p1": 81})
+        await until_async(lambda: member.ports() == {"p1": 81})
         assert member.catalog.entries(PAYMENT)[0].valid_instance.status is Status.DRAINING
         await member.service.deregister(name)
-        await until(lambda: member.ports() == {"p1": 81})
+        await until_async(lambda: member.ports() == {"p1": 81})
         await member.tree.close_session(SESSION)
-        await until(lambda: not member.ports())
+        await until_async(lambda: not member.ports())
         await member.has_nodes()
     assert caplog.text.count("cannot register") == 1
 
@@ -140,7 +140,7 @@ async def test_dubbo_provider_is_one_instance_and_hides_other_kinds(tmp_path: Pa
         await member.has_nodes("payment-1")
         assert member.ports() == {"10.0.0.1:20880": 20880, "payment-1": 8080}
         await member.write(Delete(paths[1]))
-        await until(lambda: member.ports() == {"payment-1": 8080})
+        await until_async(lambda: member.ports() == {"payment-1": 8080})
 
 
 @on_loop
@@ -171,7 +171,7 @@ async def test_node_replaces_only_an_imported_instance(tmp_path: Path) -> None:
         assert member.ports() == {"payment-1": 8080, "payment-2": 2}
         assert await member.data(f"{BASE}/payment-1") == curator(1)
         await member.tree.close_session(SESSION)
-        await until(lambda: member.ports() == {"payment-1": 8080})
+        await until_async(lambda: member.ports() == {"payment-1": 8080})
         await member.has_nodes("payment-1")
 
 
@@ -218,7 +218,7 @@ async def test_followers_repair_what_changed_without_a_bridge(tmp_path: Path) ->
         await leader.service.deregister(payment(1).name)
         await leader.register(payment(2))
         async with second.bridge(), third.bridge():
-            await until(lambda: leader.ports() == {"new": 1, "payment-2": 8080})
+            await until_async(lambda: leader.ports() == {"new": 1, "payment-2": 8080})
             await leader.has_nodes("new", "payment-2")
 
 
@@ -247,4 +247,4 @@ async def test_bridge_has_only_the_permissions_of_the_tree_users(tmp_path: Path)
         assert member.ports() == {"payment-1": 8080}
         await grant(b"/kvstore/services/default/payment/")
         await member.has_nodes("p1", "payment-1")
-        await until(lambda: "p1" in member.ports())
+        await until_async(lambda: "p1" in member.ports())

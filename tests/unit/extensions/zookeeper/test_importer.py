@@ -33,9 +33,9 @@ from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.on_loop import on_loop
 
 OPEN = [(31, "world", "anyone")]
 

@@ -29,11 +29,11 @@ from kvstore.store.statemachine.znodes.records import (
 )
 from tests.support import zookeeper_frames as zk
 from tests.support.discovery_nodes import curator
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.zookeeper.sessions import FakeClient
 from tests.unit.extensions.zookeeper.test_bridge import PREFIX, Member, members
 from tests.unit.frontends.grpc.test_users_on_members import change
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 REAL, FORGED = "10.0.0.2", "10.0.0.66"
 FORGED_DATA = curator(address=FORGED)
@@ -61,7 +61,7 @@ async def lists(member: Member, directory: str, expected: dict[str, str]) -> Non
         data = {name: await member.data(f"{directory}/{name}") or b"{}" for name in names}
         return {name: json.loads(each).get("address") for name, each in data.items()} == expected
 
-    await until(matches)
+    await until_async(matches)
 
 
 async def grant(member: Member, prefix: bytes, kind: str = "READWRITE") -> None:
@@ -101,7 +101,7 @@ async def secured(directory: Path) -> AsyncIterator[tuple[Member, FakeClient]]:
             await server.stop()
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_stored_name_yields_to_a_namespace(tmp_path: Path) -> None:
     async with members(tmp_path, "a") as (member,), member.bridge():
         both = {"web-1": FORGED, "more": FORGED}
@@ -123,7 +123,7 @@ async def test_a_stored_name_yields_to_a_namespace(tmp_path: Path) -> None:
 
 @SERVICES
 @pytest.mark.parametrize("is_super", [False, True])
-@on_leaping_loop
+@on_loop
 async def test_the_port_denies_every_change(
     tmp_path: Path, namespace: str, directory: str, is_super: bool
 ) -> None:
@@ -156,7 +156,7 @@ async def test_the_port_denies_every_change(
         await lists(member, directory, {"web-1": FORGED})
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_directory_without_instances_can_only_be_watched(tmp_path: Path) -> None:
     async with secured(tmp_path) as (member, client):
         directory = "/services/web.prod"
@@ -177,7 +177,7 @@ async def test_a_directory_without_instances_can_only_be_watched(tmp_path: Path)
         assert not (await client.receive(1))[0].error
 
 
-@on_leaping_loop
+@on_loop
 async def test_clients_keep_their_own_services_and_imported_copies(tmp_path: Path) -> None:
     async with secured(tmp_path) as (member, client):
         await member.register(web("default", extra={"imported_from": "zookeeper"}))
@@ -191,7 +191,7 @@ async def test_clients_keep_their_own_services_and_imported_copies(tmp_path: Pat
 
 
 @SERVICES
-@on_leaping_loop
+@on_loop
 async def test_changes_that_bypass_the_port_are_undone(
     tmp_path: Path, namespace: str, directory: str
 ) -> None:
@@ -213,7 +213,7 @@ async def test_changes_that_bypass_the_port_are_undone(
         await lists(member, directory, expected)
 
 
-@on_leaping_loop
+@on_loop
 async def test_earlier_nodes_stay_until_the_service_is_published(tmp_path: Path) -> None:
     async with secured(tmp_path) as (member, _):
         directory = "/services/web.prod"
@@ -226,7 +226,7 @@ async def test_earlier_nodes_stay_until_the_service_is_published(tmp_path: Path)
         await lists(member, directory, {"web-1": REAL})
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_directory_returns_after_an_uncounted_node_is_removed(tmp_path: Path) -> None:
     """Deleting a node from the etcd API lowers the child count, so the container looks empty."""
     async with secured(tmp_path) as (member, _):
@@ -237,7 +237,7 @@ async def test_the_directory_returns_after_an_uncounted_node_is_removed(tmp_path
         await lists(member, directory, {"web-1": REAL})
         await member.settle()
         await member.tree.write([Reap(directory)])
-        await until(lambda: member.tree.read(lambda tree: tree.get(directory)))
+        await until_async(lambda: member.tree.read(lambda tree: tree.get(directory)))
         await lists(member, directory, {"web-1": REAL})
 
 
@@ -264,7 +264,7 @@ async def test_keys_from_the_etcd_api_cannot_pin_a_forged_node(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_multi_examines_the_instances_of_a_service_once(tmp_path: Path) -> None:
     async with secured(tmp_path) as (member, client):
         await member.register(web("default", extra={"imported_from": "zookeeper"}))

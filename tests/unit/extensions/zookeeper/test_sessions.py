@@ -26,14 +26,14 @@ from kvstore.store.statemachine.znodes import (
     writes_payload,
 )
 from tests.support import zookeeper_frames as zk
-from tests.support.time_limits import within_s
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async, within_s
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
-from tests.unit.store.node.nodes import forget_logs, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import forget_logs, running
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_pipelined_requests_and_events_are_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,7 +60,7 @@ async def test_pipelined_requests_and_events_are_in_order(
 
 @pytest.mark.parametrize("replayed", [False, True])
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replayed: bool
 ) -> None:
@@ -84,7 +84,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         node = server.tree.node
@@ -105,21 +105,21 @@ async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_
         async def is_released() -> bool:
             return await server.tree.read(lambda view: view.get("/lock")) is None
 
-        await until(is_released, 30)
+        await until_async(is_released, timeout_s=30)
         assert 3.5 < node.clock() - done < within_s(7)
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_backlog_does_not_keep_a_client_that_stops_reading_alive(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect(4000)
         client.session.pause_writing()
         client.pipeline(*[zk.PING] * pipeline.MAX_QUEUED_REQUESTS)
-        await until(lambda: not server.tree.node.machine.leases, 30)
+        await until_async(lambda: not server.tree.node.machine.leases, timeout_s=30)
         assert client.closed
 
 
-@on_leaping_loop
+@on_loop
 async def test_pipelined_writes_survive_a_leader_change_without_gaps(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
         client = await FakeClient(follower).connect()
@@ -133,7 +133,7 @@ async def test_pipelined_writes_survive_a_leader_change_without_gaps(tmp_path: P
         assert [each.stat().version for each in replies] == list(range(1, 301))
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, first, second)):
         old = await FakeClient(first).connect(4000)
@@ -141,7 +141,7 @@ async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> 
         nodes.network.isolate(first.tree.node.member_id)
         began = first.tree.node.clock()
         old.pipeline(zk.create("/late"))
-        await until(lambda: old.closed)
+        await until_async(lambda: old.closed)
         assert first.tree.node.clock() - began < 3.5
         assert not old.frames
 
@@ -159,10 +159,10 @@ async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> 
         assert (await FakeClient(leader).connect(4000, wrong)).connected.timeout_ms == 0
         assert not new.closed
         await FakeClient(leader).connect(4000, old.connected)
-        await until(lambda: new.closed, 1)
+        await until_async(lambda: new.closed, timeout_s=1)
 
 
-@on_leaping_loop
+@on_loop
 async def test_expiry_deletes_ephemeral_nodes_in_one_revision(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         owner = await FakeClient(server).connect(1)
@@ -186,7 +186,7 @@ async def test_expiry_deletes_ephemeral_nodes_in_one_revision(tmp_path: Path) ->
         assert not hasattr(ahead, "connected")
 
 
-@on_leaping_loop
+@on_loop
 async def test_containers_and_ttl_nodes_are_reaped(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         tree = server.tree
@@ -194,12 +194,15 @@ async def test_containers_and_ttl_nodes_are_reaped(tmp_path: Path) -> None:
         await tree.write([Create("/used/a"), Delete("/used/a")])
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=1)])
         await asyncio.sleep(SCAN_INTERVAL_S - 1)
-        await until(lambda: tree.read(lambda view: not (view.get("/used") or view.get("/ttl"))), 30)
+        await until_async(
+            lambda: tree.read(lambda view: not (view.get("/used") or view.get("/ttl"))),
+            timeout_s=30,
+        )
         assert await tree.read(lambda view: view.get("/new"))
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         tree = server.tree
@@ -208,14 +211,14 @@ async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_pat
         await successor.call(zk.get_data("/leader", watch=True))
         await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
         with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
-            await until(lambda: endless_cleanup.called, 30)
+            await until_async(lambda: endless_cleanup.called, timeout_s=30)
             revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
             await tree.node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
             assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_events_of_a_large_commit_precede_its_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,7 +233,7 @@ async def test_events_of_a_large_commit_precede_its_response(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,7 +259,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
 
 @pytest.mark.parametrize("changed", [False, True])
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_long_listing_yields_and_loses_no_event(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changed: bool
 ) -> None:
@@ -286,7 +289,7 @@ async def test_a_long_listing_yields_and_loses_no_event(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_watches_are_restored_in_slices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,7 +306,7 @@ async def test_watches_are_restored_in_slices(
         assert server.watches.count == 3
 
 
-@on_leaping_loop
+@on_loop
 async def test_writes_that_exceed_an_entry_continue_in_the_next(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         acl = (Acl(31, "world", "anyone"), Acl(1, "digest", "u:" + "x" * 10**6))
@@ -313,7 +316,7 @@ async def test_writes_that_exceed_an_entry_continue_in_the_next(tmp_path: Path) 
         assert [each.stat().version for each in await client.receive(20)] == list(range(1, 21))
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_member_with_another_prefix_does_not_report_an_expiry(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -328,7 +331,7 @@ async def test_a_member_with_another_prefix_does_not_report_an_expiry(
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-@on_leaping_loop
+@on_loop
 async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, other)):
         client = await FakeClient(follower).connect()
@@ -343,14 +346,14 @@ async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> No
         await forget_logs(leader.tree.node, other.tree.node)
         nodes.network.cuts.clear()
         if compacted:
-            await until(lambda: client.closed)
+            await until_async(lambda: client.closed)
             client = await FakeClient(follower).connect(resume=client.connected, last_zxid=seen)
             client.pipeline(zk.set_watches(seen, ["/a"], []))
         assert event_of((await client.receive(1))[0]) == (zk.DELETED, "/a")
         assert nodes.network.snapshots
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_client_causes_no_write_before_its_login(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (nodes, (server,)):
         client = FakeClient(server)
@@ -366,7 +369,7 @@ async def test_a_client_causes_no_write_before_its_login(tmp_path: Path) -> None
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_a_client_that_does_not_read_is_paused_and_then_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -390,7 +393,7 @@ async def test_a_client_that_does_not_read_is_paused_and_then_closed(
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_an_old_member_is_named_until_it_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -402,7 +405,7 @@ async def test_an_old_member_is_named_until_it_is_upgraded(
         server = ZooKeeperServer(nodes.by_name["old"], PREFIX)
         server.start()
         try:
-            await until(lambda: "cannot serve ZooKeeper clients yet" in caplog.text)
+            await until_async(lambda: "cannot serve ZooKeeper clients yet" in caplog.text)
             assert "member old does not report it" in caplog.text
             assert (await FakeClient(server).connect()).closed
             monkeypatch.undo()
@@ -412,7 +415,7 @@ async def test_an_old_member_is_named_until_it_is_upgraded(
             await server.stop()
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_session_lasts_its_timeout_after_a_reconnect_or_a_request(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect(4000)
@@ -428,7 +431,7 @@ async def test_a_session_lasts_its_timeout_after_a_reconnect_or_a_request(tmp_pa
 
 
 @pytest.mark.parametrize("partitioned", [False, True])
-@on_leaping_loop
+@on_loop
 async def test_a_late_request_is_answered_only_if_it_renews_the_session(
     tmp_path: Path, partitioned: bool
 ) -> None:
@@ -438,16 +441,16 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
         if partitioned:
             nodes.network.isolate(follower.tree.node.member_id)
         client.pipeline(zk.PING, zk.get_data("/"))
-        await until(lambda: client.closed or len(client.frames) == 2, 3)
+        await until_async(lambda: client.closed or len(client.frames) == 2, timeout_s=3)
         assert (client.closed, len(client.frames)) == ((True, 0) if partitioned else (False, 2))
         if not partitioned:
             client.frames.clear()
             await asyncio.sleep(9)
             assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
-            await until(lambda: not follower.tree.node.machine.leases, 13)
+            await until_async(lambda: not follower.tree.node.machine.leases, timeout_s=13)
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_late_close_takes_effect_if_the_client_disconnects_at_once(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (_, (_, follower, _)):
         client = await FakeClient(follower).connect(10_000)
@@ -455,10 +458,10 @@ async def test_a_late_close_takes_effect_if_the_client_disconnects_at_once(tmp_p
         assert client.connected.session in follower.tree.node.machine.leases
         client.pipeline(zk.CLOSE)
         client.session.connection_lost()
-        await until(lambda: not follower.tree.node.machine.leases, 2)
+        await until_async(lambda: not follower.tree.node.machine.leases, timeout_s=2)
 
 
-@on_leaping_loop
+@on_loop
 async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()

@@ -7,12 +7,12 @@ from pathlib import Path
 from kvstore.frontends.dns.limits import ALIAS_LOOKUPS_MAX, ALIAS_RECORDS_MAX, UNPARSED_MAX
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import ServiceName
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.dns.test_other_datacenters import THERE, datacenter_setup
 from tests.unit.extensions.consul.dns.test_prepared_queries import register, serving
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_authorization import PAYMENT, SECRET, opened, users
 from tests.unit.frontends.dns.test_consul_services import service
-from tests.unit.store.node.on_loop import on_loop
 
 
 def alias(name: str, target: str) -> Instance:

@@ -21,10 +21,10 @@ from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
 from kvstore.model.instances import Instance
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.dns.test_other_datacenters import datacenter_setup
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_consul_services import service
-from tests.unit.store.node.on_loop import on_loop
 
 WEB = "web.default.svc.kv.local"
 A, CNAME, AAAA = 1, 5, 28

@@ -16,12 +16,12 @@ from kvstore.frontends.dns.wire import QueryForms
 from kvstore.model.instances import Status, encode
 from kvstore.model.names import instance_key, node_key
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.support.event_loops import on_loop
 from tests.unit.frontends.dns.fakes import ResponderHarness, instance
 from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_consul_services import desk, service
 from tests.unit.frontends.dns.test_wire import many, query
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.on_loop import on_loop
 
 SERVICES = ("payment", "web", "alias")
 QUESTIONS = [

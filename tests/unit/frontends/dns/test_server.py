@@ -32,12 +32,11 @@ from kvstore.server.binding import bind_dns
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
-from tests.support.time_limits import within_s
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.dns.fakes import FakeCatalog, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
 from tests.unit.registry.cluster import PAYMENT, deregister, payment, register, registry_cluster
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 SETTINGS = make_settings("kv.local", ttl_s=5, consul_domain="consul")
 
@@ -167,7 +166,7 @@ async def until_connected(client: DnsClient, count: int) -> list[Any]:
         found = list(client.server._tcp.connections)
         return found if len(found) == count else None
 
-    return await until(there)
+    return await until_async(there)
 
 
 @on_loop
@@ -369,7 +368,7 @@ async def test_dns_keeps_serving_without_quorum(tmp_path: Path) -> None:
             return not leader.node.leader_id
 
         async with serve_dns(leader.catalog) as client:
-            await until(deposed)
+            await until_async(deposed)
             assert await client.addresses() == {"10.0.0.2"}
             assert (await client.udp("x.default.svc.kv.local")).rcode() == dns.rcode.NXDOMAIN
 

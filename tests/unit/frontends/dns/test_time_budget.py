@@ -13,7 +13,7 @@ import pytest
 from kvstore.frontends.dns import time_budget
 from kvstore.frontends.dns.limits import SPARE_SLICE_S, TIME_SLICE_S
 from kvstore.frontends.dns.time_budget import BackgroundWorker, Scheduler, TimeBudget
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 CHEAP_S = 0.000_05
 

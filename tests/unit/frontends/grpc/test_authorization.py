@@ -30,10 +30,10 @@ from kvstore.pb import (
 from kvstore.security.secret_encryption import SecretCipher
 from tests.support import token_kinds
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.on_loop import on_loop
 
 NAME: Final = registry_pb2.InstanceName(service="s", id="i")
 SERVICE: Final = registry_pb2.ServiceName(service="s")

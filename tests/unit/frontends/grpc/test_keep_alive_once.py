@@ -26,9 +26,10 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
-from tests.unit.store.node.nodes import Nodes, grant, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import Nodes, grant, running
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 
@@ -90,7 +91,7 @@ class GoClient:
 
     async def keep_alive_once(self, lease: int, token: str = "") -> int | str:
         self.send(lease, {"token": token} if token else {})
-        (result,) = await until(self.receive)
+        (result,) = await until_async(self.receive)
         self.cancel()
         return result
 
@@ -110,7 +111,7 @@ async def enable_auth(nodes: Nodes) -> tuple[list[GoClient], str]:
 async def collect(client: GoClient, count: int) -> list[int | str]:
     results: list[int | str] = []
     while len(results) < count:
-        results += await until(client.receive)
+        results += await until_async(client.receive)
     return results
 
 
@@ -120,7 +121,7 @@ async def grant_as_member(node: Node, ttl_s: int) -> int:
     return int(request.ID)
 
 
-@on_leaping_loop
+@on_loop
 async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
@@ -129,7 +130,7 @@ async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_pat
         for _ in range(5):
             client.send(lease, {})
             calls += client.connection.streams.values()
-            assert await until(client.receive) == [600]
+            assert await until_async(client.receive) == [600]
             client.cancel()
         await asyncio.sleep(0)
         client.receive()
@@ -141,7 +142,7 @@ async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_pat
         assert counts == (5, 5, 5, 5)
 
 
-@on_leaping_loop
+@on_loop
 async def test_only_resets_that_do_not_follow_a_response_are_a_flood(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,7 +153,7 @@ async def test_only_resets_that_do_not_follow_a_response_are_a_flood(
         client, pipelined, impatient, skipping = (GoClient(node) for _ in range(4))
         for number in range(100):
             client.send(lease, {})
-            assert await until(client.receive) == [600]
+            assert await until_async(client.receive) == [600]
             client.connection.feed(client.half_close())
             if number % 2:  # the server closes the stream before the reset arrives
                 client.connection.pump()
@@ -172,7 +173,7 @@ async def test_only_resets_that_do_not_follow_a_response_are_a_flood(
             assert not flooder.connection.streams
 
 
-@on_leaping_loop
+@on_loop
 async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
@@ -181,7 +182,7 @@ async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path:
         assert not client.connection.streams
 
 
-@on_leaping_loop
+@on_loop
 async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> None:
     rng = random.Random(45)
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -216,7 +217,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
             assert await client.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
 
-@on_leaping_loop
+@on_loop
 async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         clients, token = await enable_auth(nodes)
@@ -235,20 +236,20 @@ async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) 
             assert Counter(results) == dict.fromkeys(expected, RENEWAL_BATCH // 4)
 
 
-@on_leaping_loop
+@on_loop
 async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         (leader, follower, _), token = await enable_auth(nodes)
         expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
         leader.node.mark_expiring([expiring])  # Its renewal waits for the revocation.
         leader.send(expiring, {"token": token})
-        await until(lambda: leader.node.runtime.core.lessor._waiting)
+        await until_async(lambda: leader.node.runtime.core.lessor._waiting)
         assert await leader.keep_alive_once(lease, token) == 600
         await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
         assert await leader.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
 
-@on_leaping_loop
+@on_loop
 async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         (leader, follower, _), token = await enable_auth(nodes)
@@ -261,10 +262,10 @@ async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) ->
         assert not leader.receive()
         applier._paused = False
         leader.node.runtime.loop.wake()
-        assert await until(leader.receive) == [INVALID_AUTH_TOKEN.message]
+        assert await until_async(leader.receive) == [INVALID_AUTH_TOKEN.message]
 
 
-@on_leaping_loop
+@on_loop
 async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
     tmp_path: Path,
 ) -> None:
@@ -279,13 +280,13 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         assert lease in leader.node.machine.leases
         assert not follower.receive()
         follower.cancel()
-        await until(lambda: lease not in leader.node.machine.leases)
+        await until_async(lambda: lease not in leader.node.machine.leases)
         jobs.paused = False
         follower.node.runtime.loop.wake()
-        await until(lambda: not follower.node.renewals._pending)
+        await until_async(lambda: not follower.node.renewals._pending)
 
 
-@on_leaping_loop
+@on_loop
 async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader_of_all()
@@ -312,7 +313,7 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
 
 
 @pytest.mark.patches
-@on_leaping_loop
+@on_loop
 async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         (old, follower, _), token = await enable_auth(nodes)
@@ -326,10 +327,12 @@ async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_
             patch.setattr(core.rounds, "_wall_s", lambda: paused_wall)
             patch.setattr(core, "tick", lambda: None)
             patch.setattr(core, "receive", lambda _messages: None)
-            await until(lambda: follower.node.leader_id not in (0, old.node.member_id), 30)
+            await until_async(
+                lambda: follower.node.leader_id not in (0, old.node.member_id), timeout_s=30
+            )
             await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
             assert old.node.is_leader
             old.send(lease, {"token": token})
             assert not old.receive()
-        (result,) = await until(old.receive)
+        (result,) = await until_async(old.receive)
         assert isinstance(result, str)

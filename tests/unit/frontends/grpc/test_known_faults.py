@@ -14,13 +14,14 @@ from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
 from kvstore.store.node.users import ROOT, AuthChange
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.frontends.grpc.serving import UNLIMITED, served, transport
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, put
 from tests.unit.frontends.grpc.users import World, outcome
 from tests.unit.security.test_signed_tokens import write_keys
-from tests.unit.store.node.nodes import forget_logs, get, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.nodes import forget_logs, get, running
 
 _DENIED = "7 permission denied"
 
@@ -65,7 +66,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
             await api.put(token)
         await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = Frontend(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))
-        await until(lambda: back.node.revision == leader.revision)
+        await until_async(lambda: back.node.revision == leader.revision)
         assert nodes.network.snapshots == 1
         assert back.authenticator.auth.enabled
         await back.put(await back.log_in("al"))
@@ -95,7 +96,7 @@ async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
         keys = write_keys(tmp_path, "tokens", ec.generate_private_key(ec.SECP256R1()))
         options = {"sign-method": "ES256", "pub-key": keys["pub_key"]}
         reading = LoginConfig(tokens="jwt", jwt=options, bcrypt_cost=4)
-        await until(lambda: follower.users.state.enabled)
+        await until_async(lambda: follower.users.state.enabled)
         front = transport(build_api(follower, None, reading).table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
@@ -122,4 +123,4 @@ async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
         async def gone() -> bool:
             return not (await get(leader, b"k")).kvs
 
-        await until(gone)
+        await until_async(gone)

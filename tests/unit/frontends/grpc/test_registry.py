@@ -17,10 +17,10 @@ from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.registry import Registry
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 SERVICE = "/kvstore.registry.v1.Registry/"
 NAME = pb.InstanceName(service="payment", id="payment-1")
@@ -329,7 +329,7 @@ async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) ->
 async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
     # No network is allowed, so each check fails immediately without connecting.
     async with served(tmp_path, ()) as (registry, call):
-        await until(lambda: registry.catalog.checkers)
+        await until_async(lambda: registry.catalog.checkers)
         checks = [
             pb.Check(
                 name="ready",

@@ -15,9 +15,9 @@ from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import token_kinds
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.on_loop import on_loop
 
 DENIED = "etcdserver: permission denied"
 

@@ -8,8 +8,8 @@ from kvstore.frontends.grpc.call import StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
+from tests.support.event_loops import on_loop
 from tests.unit.store.node.nodes import running
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 REQUESTS = {
     "Range": rpc_pb2.RangeRequest(key=b"a", serializable=True),
@@ -27,7 +27,7 @@ async def send(method):
         return await anext(messages)
 
 
-@on_leaping_loop
+@on_loop
 async def test_no_call_ends_with_an_internal_error(tmp_path):
     async with running(tmp_path, "a") as nodes:
         table = build_api(nodes.by_name["a"]).table

@@ -16,7 +16,7 @@ import pytest
 from kvstore.errors import EMPTY_KEY, Code, EtcdError
 from kvstore.frontends.grpc.address import ListenError
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import Raw
 from tests.unit.frontends.grpc.serving import (

@@ -31,10 +31,11 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.support.store_reads import snapshot_chunks
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
-from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running
 
 CONFIG = LoginConfig(bcrypt_cost=4)
 
@@ -105,7 +106,7 @@ async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) 
         await nodes.by_name["c"].stop()
         meanwhile = await first.log_in("al")
         again = Frontend(await nodes.start("c", nodes.urls("a", "b", "c")))
-        await until(lambda: again.node.leader_id)
+        await until_async(lambda: again.node.leader_id)
         await again.authenticator.start()
         for old in (token, meanwhile):
             with pytest.raises(EtcdError) as refused:
@@ -120,7 +121,7 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         old = next(node for node in nodes.by_name.values() if node is not leader)
-        await until(lambda: old.machine.members[old.member_id].name)
+        await until_async(lambda: old.machine.members[old.member_id].name)
 
         async def old_version_features(_request: Any) -> list[str]:
             return []
@@ -182,7 +183,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
                 written.append(key)
 
         writers = [asyncio.create_task(write(members[n % 3], n)) for n in range(12)]
-        await until(lambda: len(written) > 100)
+        await until_async(lambda: len(written) > 100)
         await frontend.node.users.change(AuthChange.ENABLE, b"", None)
         await asyncio.gather(*writers)
         assert refused == len(writers)
@@ -426,7 +427,7 @@ async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> Non
         token = await frontend.log_in("al")
         await frontend.put(token)
         await asyncio.gather(*(node.stop() for node in others))
-        await until(lambda: not left.leader_id)
+        await until_async(lambda: not left.leader_id)
         left.runtime.core.rounds._timeout_s = 0.5
         logging_in = asyncio.create_task(frontend.log_in("al"))
         caller = Call(token)

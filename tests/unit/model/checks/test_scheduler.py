@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
@@ -13,6 +12,7 @@ from kvstore.model.checks.probes import Target
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
+from tests.support.time_limits import until_async
 
 TARGET = Target("127.0.0.1", 80)
 PASSING = ProbeResult(ProbeVerdict.PASSING, "fine")
@@ -40,13 +40,6 @@ class Prober:
             return PASSING
         finally:
             self.in_flight[check.name] -= 1
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    """Waits until the condition holds, for at most 5 s."""
-    async with asyncio.timeout(5):
-        while not holds():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.001)
 
 
 def check(name: str, interval_s: float = 0.01) -> Check:
@@ -112,7 +105,7 @@ def test_removed_or_replaced_check_reports_no_results() -> None:
         await asyncio.sleep(0)
         scheduler.add("a", check("new"), TARGET, lambda *_: received.append("new"))
         assert len(scheduler) == 1
-        await until(lambda: len(received) >= 3)
+        await until_async(lambda: len(received) >= 3)
         assert set(received) == {"new"}
         scheduler.remove("a")
         scheduler.remove("a")
@@ -132,10 +125,10 @@ def test_probe_exception_does_not_stop_the_check(caplog: pytest.LogCaptureFixtur
         scheduler = Scheduler(prober)
         received = asyncio.Event()
         scheduler.add("a", check("a"), TARGET, lambda *_: received.set())
-        await until(lambda: prober.calls["a"] >= 3)
+        await until_async(lambda: prober.calls["a"] >= 3)
         assert not received.is_set()
         prober.broken = False
-        await until(received.is_set)
+        await until_async(received.is_set)
         await scheduler.close()
 
     asyncio.run(go())
@@ -153,7 +146,7 @@ def test_eager_scheduler_probes_starting_instances_more_often() -> None:
         schedulers = [Scheduler(eager, eager=True), Scheduler(patient)]
         for scheduler in schedulers:
             scheduler.add("a", check("a", 3600.0), TARGET, lambda *_: None)
-        await until(lambda: eager.calls["a"] >= 3)
+        await until_async(lambda: eager.calls["a"] >= 3)
         assert patient.calls["a"] == 1
         for scheduler in schedulers:
             await scheduler.close()

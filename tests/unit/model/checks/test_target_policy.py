@@ -11,7 +11,7 @@ import pytest
 from kvstore.base.listeners import ConnectionListener
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 from kvstore.model.checks.target_policy import ANYWHERE, TargetError, TargetPolicy, allowed, network
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
 TEN = ("10.0.0.0/8",)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,10 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from raft.types import Role
-from tests.support.servers import free_ports
+from tests.support.event_loops import SimulatedHost, SimulatedLoop
+from tests.support.ports import free_ports
+from tests.support.time_limits import until_async
 from tests.unit.store.node.loopback import LoopbackNetwork
-from tests.unit.store.node.time_skipping_loop import LeapingHost, LeapingLoop
 
 FAST = {"heartbeat_ms": 20, "election_ms": 600}
 """Short timeouts for real-time loops. On a loop that skips time, waiting is free and heartbeats are
@@ -49,7 +50,7 @@ class Nodes:
             initial_cluster=cluster,
             wal_segment_bytes=SEGMENT_BYTES,
         )
-        pace = {} if isinstance(asyncio.get_running_loop(), LeapingLoop) else FAST
+        pace = {} if isinstance(asyncio.get_running_loop(), SimulatedLoop) else FAST
         return dataclasses.replace(config, **{**pace, **self.settings, **more})
 
     def urls(self, *names: str) -> dict[str, tuple[str, ...]]:
@@ -60,8 +61,8 @@ class Nodes:
         return {name: (f"http://127.0.0.1:{self._ports[name]}",) for name in names}
 
     async def start(self, name: str, cluster: dict[str, tuple[str, ...]], **more: Any) -> Node:
-        leaps = isinstance(asyncio.get_running_loop(), LeapingLoop)
-        host = LeapingHost() if leaps else None
+        leaps = isinstance(asyncio.get_running_loop(), SimulatedLoop)
+        host = SimulatedHost() if leaps else None
         node = Node(self.config(name, cluster, **more), network=self.network, host=host)
         await node.start()
         self.by_name[name] = node
@@ -86,7 +87,7 @@ class Nodes:
             return leaders[0] if leaders and 2 * followers > len(nodes) else None
 
         # On a busy host the first votes may be lost, which costs an election timeout.
-        return await until(find, 30.0)
+        return await until_async(find, timeout_s=30.0)
 
     async def leader_of_all(self) -> Node:
         """Returns the leader once all members follow it, so that no election is pending."""
@@ -96,7 +97,7 @@ class Nodes:
             nodes = [node for node in self.by_name.values() if not node.stopped]
             return leader if {node.leader_id for node in nodes} == {leader.member_id} else None
 
-        return await until(find, 30.0)
+        return await until_async(find, timeout_s=30.0)
 
     async def have_lead(self, heir: Node) -> None:
         """Transfers leadership, retrying if an attempt times out on a busy host."""
@@ -131,19 +132,6 @@ async def running(
         await nodes.stop_all()
 
 
-async def until(condition: Callable[[], Any], timeout_s: float = 8.0) -> Any:
-    """Waits until `condition` (sync or async) returns a true value, and returns that value."""
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    while True:
-        value = condition()
-        if isinstance(value, Awaitable):
-            value = await value
-        if value:
-            return value
-        assert asyncio.get_running_loop().time() < deadline, "timed out waiting for the condition"
-        await asyncio.sleep(0.005)
-
-
 async def put(node: Node, key: bytes, value: bytes = b"v", lease: int = 0) -> int:
     request = rpc_pb2.PutRequest(key=key, value=value, lease=lease)
     result = await node.write_async(CommandKind.PUT, request.SerializeToString())
@@ -160,7 +148,7 @@ async def forget_logs(leader: Node, *followers: Node) -> None:
     """Compacts the logs of all these members, so that the outcome does not depend on who leads."""
     applied = leader.runtime.core.applier.applied_index
     for node in (leader, *followers):
-        await until(lambda node=node: node.runtime.core.raft.applied_index >= applied)
+        await until_async(lambda node=node: node.runtime.core.raft.applied_index >= applied)
         forget_log(node)
 
 

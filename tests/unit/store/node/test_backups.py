@@ -17,8 +17,9 @@ from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
 
 
 async def save(node: Node, directory: Path) -> tuple[set[bytes], list[str]]:
@@ -55,7 +56,7 @@ async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]
         release.set()
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, follower = await follower_of(nodes)
@@ -69,7 +70,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
         assert await saving == ({b"acknowledged"}, [])
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, follower = await follower_of(nodes)
@@ -79,7 +80,7 @@ async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> 
             await save(follower, tmp_path)
 
 
-@on_leaping_loop
+@on_loop
 async def test_without_a_quorum_the_backup_has_a_warning(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         leader, follower = await follower_of(nodes)
@@ -103,7 +104,7 @@ async def test_under_a_corrupt_alarm_the_backup_has_a_warning(tmp_path: Path) ->
         assert "CORRUPT" in warning
 
 
-@on_leaping_loop
+@on_loop
 async def test_a_joining_member_does_not_save_its_empty_store(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"k")
@@ -112,7 +113,7 @@ async def test_a_joining_member_does_not_save_its_empty_store(tmp_path: Path) ->
         assert not joining.joined
         with pytest.raises(EtcdError, match="has not received the cluster's data"):
             await save(joining, tmp_path)
-        await until(lambda: joining.joined)
+        await until_async(lambda: joining.joined)
         assert await save(joining, tmp_path) == ({b"k"}, [])
 
 
@@ -123,7 +124,7 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
         await put(node, b"k")
         async with blocked(node.runtime.opened.files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
-            await until(reached)
+            await until_async(reached)
             defragmenting = asyncio.create_task(node.defragment())
             done, _ = await asyncio.wait([defragmenting], timeout=0.3)
             assert not done
@@ -139,7 +140,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
         files._clear_stale_readers = closed.set  # type: ignore[method-assign]
         async with blocked(files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
-            await until(reached)
+            await until_async(reached)
             saving.cancel()
         await asyncio.wait([saving])
         assert closed.is_set()
@@ -159,7 +160,7 @@ async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
         async with blocked(node.runtime.opened.files, "open_store") as reached:
             if cause != "snapshot":
                 defragmenting = asyncio.create_task(node.defragment())
-            await until(reached)
+            await until_async(reached)
             if cause == "cancelled defragmentation":
                 defragmenting.cancel()
             reading = asyncio.create_task(get(node, b"k", serializable=True))

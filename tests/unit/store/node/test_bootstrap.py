@@ -27,9 +27,10 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, WalCorruptError, WalMissingError
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
+from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
 
 
 async def startup_error(nodes: Nodes, name: str, *names: str, **settings: object) -> str:
@@ -88,7 +89,7 @@ async def test_member_that_lost_its_data_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         lost = nodes.by_name.pop("c")
         leader = nodes.by_name["a"]
-        await until(lambda: leader.machine.members[lost.member_id].client_urls)
+        await until_async(lambda: leader.machine.members[lost.member_id].client_urls)
         await lost.stop()
         shutil.rmtree(tmp_path / "c")
         with pytest.raises(NotAMemberError, match=f"member replace {lost.member_id:x} --name=c "):
@@ -237,7 +238,7 @@ async def test_interrupted_join_is_retried(
             with pytest.raises(Killed):
                 await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
-        await until(lambda: node.revision == nodes.by_name["a"].revision)
+        await until_async(lambda: node.revision == nodes.by_name["a"].revision)
         assert not (tmp_path / "b" / "member" / "beginning").exists()
 
 
@@ -349,7 +350,7 @@ async def test_request_ids_are_not_reused_after_the_clock_is_set_back(
 async def test_force_new_cluster_keeps_the_data_and_removes_other_members(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         await put(nodes.by_name["a"], b"k")
-        await until(lambda: nodes.by_name["b"].revision == 2)
+        await until_async(lambda: nodes.by_name["b"].revision == 2)
     nodes = Nodes(tmp_path)
     node = await nodes.start("b", nodes.urls("a", "b", "c"), force_new_cluster=True)
     await nodes.leader()
@@ -507,11 +508,11 @@ async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
         first = snapshots.latest
         for number in range(200):
             await put(node, b"k%d" % number, bytes(10_000))
-        await until(lambda: snapshots.latest != first and snapshots.latest)
+        await until_async(lambda: snapshots.latest != first and snapshots.latest)
         assert snapshots.latest is not None
         assert snapshots.latest.index > 50
         files = tmp_path / "a" / "member" / "snap"
-        await until(lambda: len(list(files.iterdir())) == 2)
+        await until_async(lambda: len(list(files.iterdir())) == 2)
     (tmp_path / "a" / "member" / "db" / "store.mark").unlink()
     nodes = Nodes(tmp_path)
     node = (await nodes.start_all("a"))[0]
@@ -541,7 +542,7 @@ async def test_crash_during_snapshot_install_loses_nothing(
         assert (await asyncio.wait_for(back.wait_stopped(), 5)).fatal
         await back.stop()
         again = await nodes.start(name, nodes.urls("a", "b", "c"))
-        await until(lambda: again.revision == leader.revision)
+        await until_async(lambda: again.revision == leader.revision)
         assert (await get(again, b"k99")).count == 1
 
 
@@ -552,7 +553,7 @@ async def test_member_removed_while_down_stops_after_restart(tmp_path: Path) -> 
         away = next(node for node in nodes.by_name.values() if node is not leader)
         await away.stop()
         await leader.member_remove(away.member_id)
-        await until(
+        await until_async(
             lambda: all(
                 len(n.machine.members) == 2 for n in nodes.by_name.values() if n is not away
             )

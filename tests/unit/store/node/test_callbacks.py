@@ -9,7 +9,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 @on_loop

@@ -16,8 +16,9 @@ from kvstore.store.node.corruption_check import UNKNOWN_MEMBER, outvoted
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.nodes import Nodes, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +78,7 @@ async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
         assert found
         first, last = int(found[1]), int(found[2])
         assert first <= place + 2 <= last <= first + 4
-        await until(lambda: leader.alarms() == [(others[1].member_id, rpc_pb2.CORRUPT)])
+        await until_async(lambda: leader.alarms() == [(others[1].member_id, rpc_pb2.CORRUPT)])
         with pytest.raises(EtcdError) as error:
             await put(leader, b"k")
         assert error.value == errors.CORRUPT
@@ -135,10 +136,10 @@ async def test_corrupt_leader_reports_itself_and_transfers_leadership(
         leader, others = await filled(nodes)
         damage(leader, 12)
         await leader.background_tasks.corruption_checker.run()
-        await until(lambda: leader.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)])
+        await until_async(lambda: leader.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)])
         assert f"member {leader.member_id:x} differs from the majority" in caplog.text
         for _ in range(2):  # It steps down after every election.
-            await until(lambda: any(each.is_leader for each in others), 20)
+            await until_async(lambda: any(each.is_leader for each in others), timeout_s=20)
             sound = next(each for each in others if each.is_leader)
             await sound.background_tasks.corruption_checker.run()
             assert sound.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)]
@@ -155,7 +156,7 @@ async def test_alarm_names_no_member_without_a_majority(
         await others[0].stop()
         damage(others[1], 12)
         await leader.background_tasks.corruption_checker.run()
-        await until(lambda: leader.alarms() == [(UNKNOWN_MEMBER, rpc_pb2.CORRUPT)])
+        await until_async(lambda: leader.alarms() == [(UNKNOWN_MEMBER, rpc_pb2.CORRUPT)])
         assert leader.is_leader
         assert "no majority identifies" in caplog.text
         assert sorted(await others[1].background_tasks.corruption_checker.differing()) == [
@@ -166,7 +167,7 @@ async def test_alarm_names_no_member_without_a_majority(
         await back.linearize()
         await leader.background_tasks.corruption_checker.run()
         named = {(UNKNOWN_MEMBER, rpc_pb2.CORRUPT), (others[1].member_id, rpc_pb2.CORRUPT)}
-        await until(lambda: set(leader.alarms()) == named)
+        await until_async(lambda: set(leader.alarms()) == named)
 
 
 def test_majority_of_all_members_determines_the_correct_hash() -> None:

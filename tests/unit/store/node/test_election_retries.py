@@ -8,7 +8,7 @@ import pytest
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import ElectionRetry
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.support.event_loops import on_loop
 
 
 async def result_after(errors):
@@ -21,7 +21,7 @@ async def result_after(errors):
     return await awaited(lambda done: ElectionRetry(send, done, 2.0).start())
 
 
-@on_leaping_loop
+@on_loop
 async def test_only_a_leader_change_is_retried_until_the_timeout():
     assert await result_after([LEADER_CHANGED] * 5) == "result"
     with pytest.raises(EtcdError, match=TIMEOUT.message):

@@ -19,9 +19,9 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.statemachine import Member
 from raft.types import HardState, Role
-from tests.support.time_limits import within_s
-from tests.unit.store.node.nodes import Nodes, get, put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async, within_s
+from tests.unit.store.node.nodes import Nodes, get, put, running
 
 
 class StartingNode:
@@ -43,7 +43,7 @@ class StartingNode:
 async def published(nodes: Nodes, name: str) -> None:
     """Waits until every member knows that the named member has started."""
     member_id = nodes.by_name[name].member_id
-    await until(
+    await until_async(
         lambda: all(node.machine.members[member_id].client_urls for node in nodes.by_name.values())
     )
 
@@ -68,7 +68,7 @@ async def test_initial_member_waits_until_a_majority_reports_no_data(tmp_path: P
         StartingNode(nodes, "a", *initial_members) as a,
         StartingNode(nodes, "b", *initial_members) as b,
     ):
-        await until(lambda: "waiting for" in a.node.waits_for, 5)
+        await until_async(lambda: "waiting for" in a.node.waits_for, timeout_s=5)
         assert "3 of the 5 initial members to report that they have no data (2" in a.node.waits_for
         assert "c (http://c:2380)" in a.node.waits_for
         assert not (tmp_path / "a" / "member" / "wal").exists()
@@ -93,7 +93,7 @@ async def test_new_cluster_elects_a_leader_without_waiting_for_the_election_time
 async def test_waiting_initial_member_can_be_stopped_and_started_later(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     async with StartingNode(nodes, "a", "a", "b"):
-        await until(lambda: "http://a:2380" in nodes.network.waiting)
+        await until_async(lambda: "http://a:2380" in nodes.network.waiting)
     assert not nodes.network.waiting
     nodes.by_name.clear()
     await nodes.start_all("a", "b")
@@ -142,12 +142,14 @@ async def test_initial_members_of_different_clusters_do_not_form_a_majority(
         StartingNode(nodes, "a", "a", "b") as a,
         StartingNode(nodes, "b", "a", "b", initial_cluster_token="another") as b,
     ):
-        await until(lambda: all(f"in another cluster: {name}." in caplog.text for name in "ab"))
+        await until_async(
+            lambda: all(f"in another cluster: {name}." in caplog.text for name in "ab")
+        )
         assert not a.start.done()
         assert not b.start.done()
 
 
-@on_leaping_loop
+@on_loop
 async def test_new_cluster_waits_until_the_old_one_releases_its_addresses(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -170,13 +172,13 @@ async def test_new_cluster_waits_until_the_old_one_releases_its_addresses(
     await new.stop_all()
 
 
-@on_leaping_loop
+@on_loop
 async def test_waiting_members_query_each_other_at_the_retry_interval(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     cluster = nodes.urls(*"abcde")
     with patch.object(nodes.network, "fetch_cluster", wraps=nodes.network.fetch_cluster) as fetch:
         starts = [asyncio.ensure_future(nodes.start(name, cluster)) for name in "ab"]
-        await until(lambda: fetch.call_count)
+        await until_async(lambda: fetch.call_count)
         await asyncio.sleep(10 * JOIN_RETRY_S)
         assert 5 * 2 * 4 <= fetch.call_count <= 15 * 2 * 4
     await within(JOIN_RETRY_S + 1, asyncio.gather(*starts, nodes.start("c", cluster)))
@@ -238,13 +240,13 @@ async def test_member_with_unpublished_client_urls_may_still_have_started(tmp_pa
         async with StartingNode(nodes, name, *"abc") as back:
             await asyncio.sleep(1)
             assert not back.start.done(), "no member knows which votes it has cast"
-            await until(lambda: "a leader to confirm" in back.node.waits_for)
+            await until_async(lambda: "a leader to confirm" in back.node.waits_for)
             again = await nodes.start(leader.config.name, nodes.urls(*"abc"))
             await within(10, back.start)
             hard_state = back.node.runtime.opened.start.hard_state
             assert hard_state.vote == back.node.member_id
             assert hard_state.term >= min(again.term, lagging.term)
-            await until(lambda: back.node.revision == again.revision)
+            await until_async(lambda: back.node.revision == again.revision)
             assert (await get(back.node, b"k")).count == 1
 
 
@@ -258,7 +260,7 @@ async def test_wiped_member_and_unstarted_member_wait_for_the_member_with_data(
         await put(await nodes.leader(), b"k")
         await b.node.stop()
         lose_disk(nodes, "b")
-        await until(lambda: not a.node.leader_id)
+        await until_async(lambda: not a.node.leader_id)
         async with StartingNode(nodes, "b", *"abc") as again, StartingNode(nodes, "c", *"abc") as c:
             await asyncio.sleep(1.5)
             assert not c.start.done()
@@ -278,10 +280,10 @@ async def test_lagging_members_also_reject_a_joined_member_that_lost_its_disk(
         await leader.member_add(["http://c:2380"], False)
         existing = {"initial_cluster_state": "existing"}
         joined = await within(10, nodes.start("c", nodes.urls(*"abc"), **existing))
-        await until(lambda: lagging.joined and len(lagging.machine.members) == 3)
+        await until_async(lambda: lagging.joined and len(lagging.machine.members) == 3)
         nodes.network.isolate(lagging.member_id)
         # The partitioned member receives nothing more from the new member.
-        await until(lambda: leader.machine.members[joined.member_id].client_urls)
+        await until_async(lambda: leader.machine.members[joined.member_id].client_urls)
         await joined.stop()
         lose_disk(nodes, "c")
         nodes.network.cuts.clear()
@@ -311,9 +313,9 @@ async def test_cluster_bootstraps_again_after_all_data_is_lost(tmp_path: Path) -
         await put(await nodes.leader(), b"k")
         await b.node.stop()
         lose_disk(nodes, "b")
-        await until(lambda: not a.node.leader_id)
+        await until_async(lambda: not a.node.leader_id)
         async with StartingNode(nodes, "b", *"abc") as again, StartingNode(nodes, "c", *"abc") as c:
-            await until(lambda: again.node.waits_for and c.node.waits_for)
+            await until_async(lambda: again.node.waits_for and c.node.waits_for)
             assert not again.start.done()
             assert not c.start.done()
             await a.node.stop()
@@ -346,7 +348,7 @@ def admitted(term: int, leader: int = 0, voters: tuple[Member, ...] = VOTERS) ->
     return Cluster(7, voters, JoinStatus(JoinState.ADMITTED, term, leader))
 
 
-@on_leaping_loop
+@on_loop
 async def test_joining_without_a_leader_requires_half_of_the_voters_to_agree_on_the_voter_set(
     tmp_path: Path,
 ) -> None:
@@ -394,7 +396,7 @@ async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) ->
 # Warning about unstarted members
 
 
-@on_leaping_loop
+@on_loop
 async def test_leader_warns_until_all_initial_members_have_started(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -430,7 +432,7 @@ async def test_force_new_cluster_is_ignored_while_the_other_members_have_a_leade
         await nodes.by_name["a"].stop()
         back = await nodes.start("a", nodes.urls(*"abc"), force_new_cluster=True)
         assert "the other members have a leader" in caplog.text
-        await until(lambda: back.leader_id)
+        await until_async(lambda: back.leader_id)
         assert len(back.machine.members) == 3
         response = await nodes.network.fetch_cluster("http://a:2380", LEADER_QUERY)
         assert response.join_status == JoinStatus(JoinState.UNDECIDED, back.term, back.leader_id)

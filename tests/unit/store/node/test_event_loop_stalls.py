@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.node.node import Node
+from tests.support.event_loops import SimulatedLoop, on_loop
 from tests.unit.store.node.nodes import running
-from tests.unit.store.node.on_loop import on_leaping_loop
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 def long_turns(node: Node) -> float:
@@ -20,17 +19,17 @@ def long_turns(node: Node) -> float:
 
 
 @pytest.mark.parametrize("works", [True, False])
-@on_leaping_loop
+@on_loop
 async def test_each_event_loop_stall_is_counted_once(tmp_path: Path, works: bool) -> None:
     """A busy member detects stalls with a timer, and an idle member through its ticks."""
     async with running(tmp_path, "a") as nodes:
         node, loop = nodes.by_name["a"], asyncio.get_running_loop()
-        assert isinstance(loop, LeapingLoop)
+        assert isinstance(loop, SimulatedLoop)
         before = long_turns(node)
         for _ in range(10):
             if works:
                 node.runtime.loop.wake()
-            loop.leaps.leapt_s += 0.3
+            loop.skip(0.3)
             await asyncio.sleep(1)
         # On a busy host, real stalls may add to the count.
         assert 10 <= long_turns(node) - before < 20

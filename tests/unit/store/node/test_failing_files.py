@@ -13,9 +13,10 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
+from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot, store_path
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -175,7 +176,7 @@ async def test_failed_snapshot_installation_preserves_existing_data(
         await behind.stop()
         faults.install(None)
         behind = await nodes.start(name, nodes.urls("a", "b", "c"))
-        await until(lambda: behind.revision == leader.revision)
+        await until_async(lambda: behind.revision == leader.revision)
 
 
 @on_loop
@@ -195,5 +196,5 @@ async def test_leader_survives_corruption_in_old_entries_that_a_follower_needs(
         data[len(data) // 2] ^= 1
         segment.write_bytes(data)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: leader.stopped or back.revision == leader.revision)
+        await until_async(lambda: leader.stopped or back.revision == leader.revision)
         assert not leader.stopped

@@ -11,8 +11,9 @@ from kvstore.errors import Code, EtcdError
 from kvstore.store.node import maintenance
 from kvstore.store.node.errors import StopKind
 from kvstore.store.statemachine.features import KNOWN
-from tests.unit.store.node.nodes import running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import running
 
 
 @pytest.fixture(autouse=True)
@@ -37,9 +38,11 @@ async def test_feature_is_enabled_only_when_all_members_support_it(
 
         old.register_rpc("features", old_version_handler)
         monkeypatch.setitem(KNOWN, "new", "7.1")
-        await until(lambda: len(requests) >= 5)
+        await until_async(lambda: len(requests) >= 5)
         assert not any("new" in node.machine.features for node in nodes.by_name.values())
-        await until(lambda: all("new" in node.machine.features for node in nodes.by_name.values()))
+        await until_async(
+            lambda: all("new" in node.machine.features for node in nodes.by_name.values())
+        )
         assert len(requests) == 6
 
 

@@ -12,9 +12,10 @@ from kvstore.store.peers.address import PeerRejectedError
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.peers.wire import MessageFrames, Purpose
+from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put
 from tests.unit.store.node.test_peer_history import has_published
 
 
@@ -23,7 +24,7 @@ async def add(nodes: Nodes, name: str, *, learner: bool = False) -> Node:
     _, members = await leader.member_add(list(nodes.urls(name)[name]), learner)
     cluster = {member.name or name: member.peer_urls for member in members}
     node = await nodes.start(name, cluster, initial_cluster_state="existing")
-    await until(lambda: has_published(node))
+    await until_async(lambda: has_published(node))
     return node
 
 
@@ -33,7 +34,7 @@ async def replace(nodes: Nodes, name: str, replaced: str) -> None:
     node = await add(nodes, name, learner=True)
     await node.linearize()
     await (await nodes.leader()).member_promote(node.member_id)
-    await until(lambda: not node.is_learner)
+    await until_async(lambda: not node.is_learner)
     await nodes.have_lead(node)
     await node.member_remove(nodes.by_name[replaced].member_id)
     await nodes.by_name.pop(replaced).stop()
@@ -59,7 +60,7 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
         await old.start_all(*("a" if origin == "first member" else "abc"))
         for name in "bc" if origin == "first member" else "":
             await add(old, name)
-        await until(lambda: len(old.by_name["a"].machine.members) == 3)
+        await until_async(lambda: len(old.by_name["a"].machine.members) == 3)
         await old.by_name.pop("a").stop()
         # The old history replaces both members that the survivor knows, as the survivor does.
         for name, replaced in ("db", "ec"):
@@ -95,7 +96,7 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
         await nodes.start_all("a", "b", "c", "d")
         await nodes.have_lead(nodes.by_name["b"])
         await nodes.by_name["b"].member_remove(nodes.by_name["d"].member_id)
-        await until(lambda: nodes.by_name["a"].machine.removed_members)
+        await until_async(lambda: nodes.by_name["a"].machine.removed_members)
         for name in "da":
             await nodes.by_name.pop(name).stop()
         for name, replaced in ("eb", "fc"):

@@ -15,8 +15,9 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import StorageError
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import put, running
 
 
 @pytest.fixture(autouse=True)
@@ -69,9 +70,9 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
         others = [node for node in nodes.by_name.values() if node is not short]
         await put(short, b"before")
         fill(short)
-        await until(lambda: short.fenced and not short.leader_id)
+        await until_async(lambda: short.fenced and not short.leader_id)
         for node in others:
-            await until(lambda node=node: node.leader_id not in (0, short.member_id))
+            await until_async(lambda node=node: node.leader_id not in (0, short.member_id))
             assert await put_error(node) is None
             assert await put_error(node) is None
             assert not node.alarms()
@@ -89,7 +90,7 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
         await asyncio.sleep(0.2)
         assert short.fenced
         empty(short)
-        await until(lambda: not short.fenced and short.leader_id)
+        await until_async(lambda: not short.fenced and short.leader_id)
         assert await put_error(short) is None
         assert await read(short, linearizable=True) == await read(others[0], linearizable=True)
 
@@ -102,18 +103,18 @@ async def test_fenced_member_votes_when_the_leader_is_lost(tmp_path: Path) -> No
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
         fill(short)
-        await until(lambda: short.fenced)
+        await until_async(lambda: short.fenced)
         await put(leader, b"k")
         await leader.stop()
         del nodes.by_name[next(name for name, n in nodes.by_name.items() if n is leader)]
-        await until(lambda: other.leader_id and short.leader_id and not short.fenced)
+        await until_async(lambda: other.leader_id and short.leader_id and not short.fenced)
         for node in (short, other):
-            await until(lambda node=node: node.runtime.disk_monitor.low_on_space)
+            await until_async(lambda node=node: node.runtime.disk_monitor.low_on_space)
             assert await put_error(node) == errors.DISK_SPACE_LOW
             assert await read(node, linearizable=True) == leader.revision
             assert node.status().errors == [errors.DISK_SPACE_LOW.message]
         empty(short)
-        await until(
+        await until_async(
             lambda: (
                 not short.runtime.disk_monitor.low_on_space
                 and not other.runtime.disk_monitor.low_on_space
@@ -128,18 +129,18 @@ async def test_fenced_member_rejoins_while_the_others_are_partitioned(tmp_path: 
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
         fill(short)
-        await until(lambda: short.fenced)
+        await until_async(lambda: short.fenced)
         link = frozenset((leader.member_id, other.member_id))
         nodes.network.cuts.add(link)
-        await until(lambda: not short.fenced and short.leader_id)
-        await until(
+        await until_async(lambda: not short.fenced and short.leader_id)
+        await until_async(
             lambda: all(n.runtime.disk_monitor.low_on_space for n in nodes.by_name.values())
         )
         assert await put_error(short) == errors.DISK_SPACE_LOW
         assert await read(short, linearizable=True) == short.revision
         nodes.network.cuts.discard(link)
-        await until(lambda: short.fenced)
-        await until(lambda: not other.runtime.disk_monitor.low_on_space)
+        await until_async(lambda: short.fenced)
+        await until_async(lambda: not other.runtime.disk_monitor.low_on_space)
 
 
 @on_loop
@@ -148,12 +149,12 @@ async def test_single_member_rejects_writes_until_space_is_freed(tmp_path: Path)
         node = nodes.by_name["a"]
         await put(node, b"k")
         fill(node)
-        await until(lambda: node.runtime.disk_monitor.low_on_space)
+        await until_async(lambda: node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) == errors.DISK_SPACE_LOW
         assert await read(node, linearizable=True) == node.revision
         assert not node.alarms()
         empty(node)
-        await until(lambda: not node.runtime.disk_monitor.low_on_space)
+        await until_async(lambda: not node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) is None
 
 
@@ -163,14 +164,14 @@ async def test_two_of_three_members_are_low_on_space(tmp_path: Path) -> None:
         members = list(nodes.by_name.values())
         for node in members[:2]:
             fill(node)
-        await until(lambda: all(node.runtime.disk_monitor.low_on_space for node in members))
-        await until(lambda: not any(node.fenced for node in members))
+        await until_async(lambda: all(node.runtime.disk_monitor.low_on_space for node in members))
+        await until_async(lambda: not any(node.fenced for node in members))
         await nodes.leader()
         assert [await put_error(node) for node in members] == [errors.DISK_SPACE_LOW] * 3
         empty(members[0])
-        await until(lambda: members[1].fenced)
-        await until(lambda: members[2].leader_id)
-        await until(lambda: not members[2].runtime.disk_monitor.low_on_space)
+        await until_async(lambda: members[1].fenced)
+        await until_async(lambda: members[2].leader_id)
+        await until_async(lambda: not members[2].runtime.disk_monitor.low_on_space)
         assert await put_error(members[2]) is None
 
 
@@ -189,11 +190,11 @@ async def test_free_space_on_the_wal_disk_is_checked(
         assert await put_error(node) is None
         assert node.free_disk_bytes() == ENOUGH_FREE_DISK_BYTES
         space[log_dir] = MIN_FREE_DISK_BYTES - 1
-        await until(lambda: node.runtime.disk_monitor.low_on_space)
+        await until_async(lambda: node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) == errors.DISK_SPACE_LOW
         assert f"free on the disk of {log_dir}: too little" in caplog.text
         space[log_dir] = ENOUGH_FREE_DISK_BYTES
-        await until(lambda: not node.runtime.disk_monitor.low_on_space)
+        await until_async(lambda: not node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) is None
 
 
@@ -223,10 +224,10 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
         unblock = stall_disk(stalled)
         try:
             await put(others[0], b"k")
-            await until(lambda: stalled.fenced)
+            await until_async(lambda: stalled.fenced)
             assert not stalled.is_leader
             for node in others:
-                await until(lambda node=node: node.leader_id not in (0, stalled.member_id))
+                await until_async(lambda node=node: node.leader_id not in (0, stalled.member_id))
                 assert await put_error(node) is None
                 assert node.status().errors == []
             assert await put_error(stalled) == errors.DISK_STALLED
@@ -243,7 +244,7 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
             )
         finally:
             unblock()
-        await until(lambda: not stalled.fenced and stalled.leader_id)
+        await until_async(lambda: not stalled.fenced and stalled.leader_id)
         assert not stalled.is_leader
         assert await put_error(stalled) is None
         assert await read(stalled, linearizable=True) == await read(others[0], linearizable=True)
@@ -257,7 +258,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         unblock = stall_disk(node)
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
-            await until(lambda: node.runtime.disk_monitor.write_error)
+            await until_async(lambda: node.runtime.disk_monitor.write_error)
             assert node.disk_problem
             assert await put_error(node) == errors.DISK_STALLED
             assert await read(node, linearizable=True) == node.revision
@@ -265,7 +266,9 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         finally:
             unblock()
         assert await waiting == node.revision, "the in-flight write must complete"
-        await until(lambda: not node.disk_problem and not node.runtime.disk_monitor.write_error)
+        await until_async(
+            lambda: not node.disk_problem and not node.runtime.disk_monitor.write_error
+        )
         assert await put_error(node) is None
 
 
@@ -276,11 +279,11 @@ async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) 
         released = threading.Event()
         leader.runtime.free_disk_bytes = lambda: released.wait() and ENOUGH_FREE_DISK_BYTES
         try:
-            await until(lambda: leader.fenced)
+            await until_async(lambda: leader.fenced)
             assert leader.free_disk_bytes() > 0, "reading the free space must not block"
         finally:
             released.set()
-        await until(lambda: not leader.fenced and leader.leader_id)
+        await until_async(lambda: not leader.fenced and leader.leader_id)
         assert await put_error(leader) is None
 
 

@@ -22,9 +22,10 @@ from kvstore.store.node.limits import UNPINNED_READS
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.limits import SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.store.node.cluster import Cluster
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.unit.store.node.nodes import put, running
 from tests.unit.store.statemachine.kit import Bench, finish
 from tests.unit.store.statemachine.stores import open_store
 from tests.unit.store.watch.model import create, take
@@ -108,10 +109,10 @@ def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path
     bench.store.close()
 
 
-@on_leaping_loop
+@on_loop
 async def test_last_held_write_raises_the_quota_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=150_000) as nodes:
         node = nodes.by_name["a"]
-        await until(lambda: node.cluster_version)
+        await until_async(lambda: node.cluster_version)
         await put(node, b"k", bytes(200_000))
-        await until(lambda: node.alarms() == [(node.member_id, NOSPACE)])
+        await until_async(lambda: node.alarms() == [(node.member_id, NOSPACE)])

@@ -9,8 +9,9 @@ from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.nodes import Nodes, grant, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, grant, put, running
 
 
 async def three_versions(nodes: Nodes) -> tuple[list[Node], int]:
@@ -31,7 +32,7 @@ async def compact(node: Node, revision: int) -> None:
 async def swept(members: list[Node]) -> None:
     for node in members:
         await node.linearize()
-        await until(lambda node=node: node.machine.swept)
+        await until_async(lambda node=node: node.machine.swept)
 
 
 @on_loop
@@ -91,12 +92,14 @@ async def test_hash_of_the_entire_state_is_stable_across_restarts(tmp_path: Path
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await put(node, b"x", lease=await grant(node, 600))
-        await until(lambda: node.cluster_version and node.machine.members[node.member_id].name)
+        await until_async(
+            lambda: node.cluster_version and node.machine.members[node.member_id].name
+        )
         before, index = await node.hash(), node.machine.applied_index
         await node.stop()
         again = await nodes.start("a", nodes.urls("a"))
         await again.linearize()
-        await until(lambda: again.machine.applied_index > index)
+        await until_async(lambda: again.machine.applied_index > index)
         assert await again.hash() == before
         await put(again, b"x")
         assert await again.hash() != before

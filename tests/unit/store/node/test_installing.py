@@ -12,9 +12,10 @@ from kvstore.base import faults
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
+from tests.support.event_loops import on_loop
 from tests.support.power_loss import scramble_store, simulate_reboot
-from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +56,7 @@ async def test_member_votes_while_extracting_a_snapshot(
         monkeypatch.setattr(MemberFiles, "extract_store", slowly)
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         try:
-            await until(started.is_set)
+            await until_async(started.is_set)
             # Avoid `stop`, because the old leader would transfer leadership and vote.
             await nodes.by_name.pop(old.config.name).runtime.stop(clean=False)
             new = await nodes.leader()
@@ -63,7 +64,7 @@ async def test_member_votes_while_extracting_a_snapshot(
         finally:
             resume.set()
         await put(new, b"after")
-        await until(lambda: back.revision == new.revision)
+        await until_async(lambda: back.revision == new.revision)
         assert (await get(back, b"k19")).count == 1
 
 
@@ -77,7 +78,7 @@ async def test_snapshot_that_exceeds_free_space_does_not_stop_the_member(
         leader, name = await leave_one_behind(nodes)
         faults.arm(faults.parse("rebuild.piece=enospc:1"))
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.stopped or back.revision == leader.revision)
+        await until_async(lambda: back.stopped or back.revision == leader.revision)
         assert not back.stopped
         assert "rejected the snapshot: " in caplog.text
         assert "No space left" in caplog.text
@@ -91,15 +92,17 @@ async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_install
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, name = await leave_one_behind(nodes)
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         await put(leader, b"later")
-        await until(lambda: back.revision == leader.revision and not back.runtime.snapshots.due())
+        await until_async(
+            lambda: back.revision == leader.revision and not back.runtime.snapshots.due()
+        )
         await back.runtime.stop(clean=False)
         simulate_reboot(tmp_path / name)
         scramble_store(tmp_path / name)
         corrupt(sorted((tmp_path / name / "member" / "snap").glob("*.kvs"))[-1 - damaged])
         again = await nodes.start(name, nodes.urls("a", "b", "c"))
-        await until(lambda: again.revision == leader.revision)
+        await until_async(lambda: again.revision == leader.revision)
 
 
 @pytest.mark.parametrize("damaged", [0, 1])
@@ -110,7 +113,7 @@ async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        await until(lambda: not node.runtime.snapshots.due())
+        await until_async(lambda: not node.runtime.snapshots.due())
         await put(node, b"later")
         await node.runtime.stop(clean=False)
         simulate_reboot(tmp_path / "a")

@@ -8,8 +8,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.node.status import KeyCount
 from kvstore.store.statemachine.command import CommandKind
-from tests.unit.store.node.nodes import get, grant, put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import get, grant, put, running
 
 
 async def counted(node: Node) -> int:
@@ -17,7 +18,7 @@ async def counted(node: Node) -> int:
     return int(answer.count)
 
 
-@on_leaping_loop
+@on_loop
 async def test_keys_are_scanned_once_and_then_tracked_incrementally(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
@@ -27,7 +28,7 @@ async def test_keys_are_scanned_once_and_then_tracked_incrementally(tmp_path: Pa
         count = KeyCount(lambda: node.machine, node.range)
         assert count.read() is None
         await put(node, b"while it is counted")
-        await until(lambda: count.read() is not None)
+        await until_async(lambda: count.read() is not None)
         assert count.read() == await counted(node) == 7
         await put(node, b"0", b"again")
         await put(node, b"new")

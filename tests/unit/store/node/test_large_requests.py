@@ -13,8 +13,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
+from tests.support.event_loops import on_loop
 from tests.unit.store.node.nodes import get, put, running
-from tests.unit.store.node.on_loop import on_loop
 
 KEYS = 400
 

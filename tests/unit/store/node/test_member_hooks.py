@@ -23,8 +23,9 @@ from kvstore.store.statemachine import (
     BatchItem,
     Change,
 )
-from tests.unit.store.node.nodes import get, grant, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import get, grant, put, running
 
 
 class RecordingOverlay:
@@ -91,7 +92,7 @@ async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
         with pytest.raises(EtcdError) as error:
             await node.write_batch_async([item(b"a")])
         assert error.value == errors.NO_SPACE
-        await until(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.alarms())
+        await until_async(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.alarms())
         result = await node.write_batch_async([item(b"a", BatchAction.DELETE)])
         assert result.outcomes == [(BatchFailure.CONFLICT, 0)]
         large = [item(b"a" * 2_001, BatchAction.DELETE)]
@@ -146,9 +147,11 @@ async def test_overlay_is_notified_of_lost_leadership(tmp_path: Path) -> None:
         for node, each in overlay.items():
             node.attach_overlay(each)
         successor = next(node for node in overlay if node is not leader)
-        await until(lambda: successor.member_id in leader.connected_members)
+        await until_async(lambda: successor.member_id in leader.connected_members)
         await leader.move_leader(successor.member_id, 5.0)
-        await until(lambda: True in overlay[successor].events and False in overlay[leader].events)
+        await until_async(
+            lambda: True in overlay[successor].events and False in overlay[leader].events
+        )
         assert [leads for leads in overlay[leader].events if leads in (True, False)] == [
             True,
             False,
@@ -163,11 +166,11 @@ async def test_held_lease_outlives_its_ttl(tmp_path: Path) -> None:
         lease, other = await grant(node, 1), await grant(node, 1)
         overlay.hold.add(lease)
         node.attach_overlay(overlay)
-        await until(lambda: other not in node.machine.leases)
+        await until_async(lambda: other not in node.machine.leases)
         assert lease in node.machine.leases
         assert await renew(node, [lease]) == [1]
         overlay.hold.clear()
-        await until(lambda: lease not in node.machine.leases)
+        await until_async(lambda: lease not in node.machine.leases)
 
 
 @on_loop

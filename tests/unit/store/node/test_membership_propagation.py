@@ -13,7 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.transport import Cluster
 from kvstore.store.statemachine import Member
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
+from tests.support.event_loops import run_simulated
 
 OWN, CLUSTER = 9, 0xC1
 
@@ -67,8 +67,7 @@ def leaves(others: FakeNetwork, known: dict[int, Member], *, removed: bool) -> l
             await asyncio.wait_for(propagator.leave_when_removed(), 100)
         return stops
 
-    with asyncio.Runner(loop_factory=LeapingLoop) as runner:
-        return runner.run(wait())
+    return run_simulated(wait())
 
 
 @pytest.mark.parametrize(

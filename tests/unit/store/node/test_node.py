@@ -24,8 +24,9 @@ from kvstore.store.statemachine import CommandKind
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support import time_limits
+from tests.support.event_loops import SimulatedLoop, on_loop
 from tests.support.store_reads import snapshot_chunks
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until_async, within_s
 from tests.unit.store.node.nodes import (
     Nodes,
     forget_log,
@@ -35,10 +36,7 @@ from tests.unit.store.node.nodes import (
     keep_alive,
     put,
     running,
-    until,
 )
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 
 @on_loop
@@ -78,7 +76,7 @@ async def test_commit_metric_counts_only_store_commits(tmp_path: Path) -> None:
         def committed() -> int:
             return int(node.machine._store._env.info()["last_txnid"])  # type: ignore[attr-defined]
 
-        await until(lambda: node.machine.cluster_version)
+        await until_async(lambda: node.machine.cluster_version)
         (count, sum_s), first = measured(), committed()
         began = time.perf_counter()
         for _ in range(10):
@@ -139,14 +137,16 @@ async def _idle_cluster(nodes: Nodes) -> tuple[Node, Node]:
     follower = next(node for node in nodes.by_name.values() if node is not leader)
     # A member keeps proposing its client URLs until it has applied them.
     members = nodes.by_name.values()
-    await until(lambda: all(n.machine.cluster_version and _all_are_published(n) for n in members))
+    await until_async(
+        lambda: all(n.machine.cluster_version and _all_are_published(n) for n in members)
+    )
     for node in members:
         await put(node, b"0")  # Ordered after any in-flight proposal of this member.
     await put(leader, b"1")
     ours, theirs = follower.runtime.core.applier, leader.runtime.core.applier
-    await until(lambda: ours.applied_index == theirs.applied_index)
+    await until_async(lambda: ours.applied_index == theirs.applied_index)
     # A pending apply or commit of this entry would also process the next one.
-    await until(lambda: ours.idle and "apply" not in follower.runtime.loop._timers)
+    await until_async(lambda: ours.idle and "apply" not in follower.runtime.loop._timers)
     return leader, follower
 
 
@@ -163,25 +163,25 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
         nodes.network.without_commit_updates.add(follower.member_id)
         disk = follower.runtime.loop.disk = _StuckDisk(follower.runtime.loop.disk)
         await put(leader, b"2")
-        await until(lambda: raft.last_index == before + 1)
+        await until_async(lambda: raft.last_index == before + 1)
         await disk.run(lambda: None)  # Wait for earlier disk writes.
         assert raft.commit_index == before
         disk.stuck = True
         await put(leader, b"3")
-        await until(lambda: raft.commit_index > before)
+        await until_async(lambda: raft.commit_index > before)
         await asyncio.sleep(0.05)
         assert disk.waiting
         assert applier.applied_index == before
 
         if client_waits:
             waiting = asyncio.ensure_future(put(follower, b"4"))
-            await until(lambda: applier.applied_index == before + 1)
+            await until_async(lambda: applier.applied_index == before + 1)
             nodes.network.without_commit_updates.clear()
             disk.release()
             await waiting
         else:
             disk.release()
-            await until(lambda: applier.applied_index == before + 1)
+            await until_async(lambda: applier.applied_index == before + 1)
 
 
 @pytest.mark.parametrize(
@@ -203,14 +203,14 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
                 core.applier.observers.append(lambda _changes: None)
             follower.enable_early_responses(lambda: None)
             await put(follower if client_kind == "writer" else leader, b"2")
-            await until(lambda: core.raft.commit_index > before)
+            await until_async(lambda: core.raft.commit_index > before)
             if client_kind == "none":
                 await asyncio.sleep(0.1)
                 assert core.applier.applied_index == before
             elif "reader" in client_kind:
                 answer = await get(follower, b"2", serializable=client_kind == "local reader")
                 assert answer.count == 1
-            await until(lambda: core.applier.applied_index > before)
+            await until_async(lambda: core.applier.applied_index > before)
 
 
 @pytest.mark.patches
@@ -230,7 +230,7 @@ async def test_follower_acknowledges_persisted_entries_before_other_work(
             for name, mock in (("persisted", persisted), ("turn", turn), ("send", send)):
                 calls.attach_mock(mock, name)
             await put(leader, b"2")
-            await until(lambda: persisted.called and send.called)
+            await until_async(lambda: persisted.called and send.called)
         names = [name for name, _, _ in calls.mock_calls]
         after = calls.mock_calls[names.index("persisted") + 1]
         assert after[0] == "send"
@@ -254,18 +254,18 @@ async def test_single_write_is_proposed_immediately_and_later_writes_are_batched
             await put(node, b"k")
             return write() == 0
 
-        await until(is_taken)  # Retry if a tick has just scheduled an iteration.
+        await until_async(is_taken)  # Retry if a tick has just scheduled an iteration.
         assert (write(), write()) == (1, 2), "later writes must wait for the disk"
 
 
 def waited_s() -> float:
     """Returns the total idle time that the event loop has skipped so far."""
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, LeapingLoop)
-    return loop.leaps.leapt_s
+    assert isinstance(loop, SimulatedLoop)
+    return loop.skipped_s
 
 
-@on_leaping_loop
+@on_loop
 async def test_members_that_stop_together_do_not_wait_for_one_another(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=50, election_ms=1_500) as nodes:
         leader = await nodes.leader()
@@ -276,7 +276,7 @@ async def test_members_that_stop_together_do_not_wait_for_one_another(tmp_path: 
         assert waited_s() - before_s < 1.2, "a member waited for an election"
 
 
-@on_leaping_loop
+@on_loop
 async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -327,7 +327,7 @@ async def test_node_behind_the_compacted_log_receives_a_snapshot(tmp_path: Path)
             await put(leader, b"k%d" % number)
         await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         assert nodes.network.snapshots == 1
         assert (await get(back, b"k199")).count == 1
         await put(back, b"after")
@@ -347,7 +347,7 @@ async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(tmp_path:
             await put(leader, b"k%d" % number, bytes(20_000))
         assert leader.runtime.core.raft.first_index > 100
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         assert (await get(back, b"k199")).count == 1
         assert nodes.network.snapshots == 0
 
@@ -368,7 +368,7 @@ async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_p
 
         with patch.object(RaftNode, "report_snapshot", report):
             snapshots.send(peer)
-            await until(lambda: len(reports) == 2)
+            await until_async(lambda: len(reports) == 2)
 
 
 @on_loop
@@ -385,7 +385,7 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
             await put(leader, b"k%d" % number)
         forget_log(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         snapshots = back.runtime.snapshots
         file = snapshots.latest
         assert file is not None
@@ -419,7 +419,7 @@ async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path
 
         files.take_next_store = with_a_watch_in_between  # type: ignore[method-assign]
         await node.defragment()
-        await until(lambda: stream.pending == 2)
+        await until_async(lambda: stream.pending == 2)
         assert not node.stopped
         events = rpc_pb2.WatchResponse.FromString(stream.take(2, 1 << 20)[1]).events
         assert [event.kv.key for event in events] == [b"k"]
@@ -446,7 +446,7 @@ async def test_requests_time_out_and_serializable_reads_succeed_without_a_quorum
         assert leader.status().errors == ["etcdserver: no leader"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_leases_expire_on_time_and_are_renewed_through_any_member(
     tmp_path: Path,
 ) -> None:
@@ -468,7 +468,7 @@ async def test_leases_expire_on_time_and_are_renewed_through_any_member(
         assert follower.lease_list() == [kept]
 
 
-@on_leaping_loop
+@on_loop
 async def test_only_a_confirmed_leader_renews_immediately(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
@@ -496,7 +496,7 @@ async def test_members_with_different_learner_limits_apply_the_same_changes(tmp_
     for url in ("http://d:2380", "http://e:2380"):
         await members[0].member_add([url], True)
     revision = await put(members[0], b"k")
-    await until(lambda: all(each.revision >= revision for each in members))
+    await until_async(lambda: all(each.revision >= revision for each in members))
     assert [len(each.machine.members) for each in members] == [5, 5, 5]
     await nodes.stop_all()
 
@@ -516,8 +516,8 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
         joined = await nodes.start("b", cluster, initial_cluster_state="existing")
         assert joined.member_id == added.id
         assert joined.cluster_id == first.cluster_id
-        await until(lambda: joined.revision == first.revision and joined.is_learner)
-        await until(lambda: joined.machine.members[added.id].name == "b")
+        await until_async(lambda: joined.revision == first.revision and joined.is_learner)
+        await until_async(lambda: joined.machine.members[added.id].name == "b")
 
         async def promoted() -> bool:
             try:
@@ -527,9 +527,9 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
                 return False
             return True
 
-        await until(promoted)
+        await until_async(promoted)
         assert not first.machine.members[added.id].is_learner
-        await until(lambda: not joined.is_learner)
+        await until_async(lambda: not joined.is_learner)
         await put(joined, b"two")
         await first.member_remove(added.id)
         reason = await asyncio.wait_for(joined.wait_stopped(), 5)
@@ -543,8 +543,8 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
 async def test_members_publish_themselves_and_agree_on_a_version(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         node = nodes.by_name["b"]
-        await until(lambda: all(m.client_urls for m in node.machine.members.values()))
-        await until(lambda: node.cluster_version == "3.6.0")
+        await until_async(lambda: all(m.client_urls for m in node.machine.members.values()))
+        await until_async(lambda: node.cluster_version == "3.6.0")
         listed = await node.members(True)
         assert [m.id for m in listed] == sorted(m.id for m in listed)
 
@@ -572,7 +572,7 @@ async def test_member_with_a_lower_quota_raises_the_alarm(tmp_path: Path) -> Non
 async def test_tiny_quota_accepts_small_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=24 * 1024) as nodes:
         node = nodes.by_name["a"]
-        await until(lambda: node.cluster_version)
+        await until_async(lambda: node.cluster_version)
         for number in range(20):
             assert not node.over_quota(300), number
             await put(node, b"k%d" % number)
@@ -586,8 +586,8 @@ async def test_quota_alarm_rejects_puts_until_disarmed(tmp_path: Path) -> None:
         for number in range(40):
             await put(node, b"k%d" % number, bytes(20_000))
         # The last puts are included once they reach the store.
-        await until(lambda: node.over_quota(500_000))
-        await until(lambda: node.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
+        await until_async(lambda: node.over_quota(500_000))
+        await until_async(lambda: node.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
         with pytest.raises(EtcdError) as error:
             await put(node, b"more")
         assert error.value == errors.NO_SPACE
@@ -615,7 +615,7 @@ async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_spa
         with pytest.raises(EtcdError) as error:
             await get(node, b"same", revision=3)
         assert error.value == errors.COMPACTED
-        await until(lambda: node.machine.swept)
+        await until_async(lambda: node.machine.swept)
         await node.defragment()
         assert node.status().db_size < before.db_size // 2
         assert (await get(node, b"same")).kvs[0].version == 50
@@ -694,7 +694,7 @@ async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, caus
             stream = next(iter(node.runtime.backups._streams))
             if cause == "the store is rewritten":
                 await node.defragment()
-            await until(lambda: stream._is_spilled)
+            await until_async(lambda: stream._is_spilled)
             await put(node, b"k", b"later")
             taken += b"".join([blob async for blob, _ in backup])
         assert list(node.runtime.scratch_dir().iterdir()) == []
@@ -746,7 +746,7 @@ async def test_moving_leadership(tmp_path: Path) -> None:
             await leader.move_leader(12345, 1.0)
         assert error.value == errors.BAD_LEADER_TRANSFEREE
         await leader.move_leader(other.member_id, 10.0)
-        await until(lambda: other.is_leader)
+        await until_async(lambda: other.is_leader)
 
 
 @on_loop
@@ -791,7 +791,7 @@ async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
         node = nodes.by_name["a"]
         await put(node, b"k")
         core, loop = node.runtime.core, node.runtime.loop
-        await until(lambda: core.persisting is None)
+        await until_async(lambda: core.persisting is None)
         final_write = core.final_batch()
         assert final_write is not None
         writing = asyncio.ensure_future(loop.write_last(final_write))
@@ -801,5 +801,5 @@ async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
         node.write(CommandKind.PUT, request, lambda *answer: results.append(answer))
         loop.turn_now()
         await writing
-        await until(lambda: results)
+        await until_async(lambda: results)
         assert not node.stopped

@@ -11,8 +11,9 @@ import pytest
 from kvstore.store.node.errors import ConfigurationError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import Peers, TcpNetwork
-from tests.unit.store.node.nodes import forget_log, get, grant, keep_alive, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import forget_log, get, grant, keep_alive, put, running
 
 
 @on_loop
@@ -22,7 +23,7 @@ async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: P
     async with running(tmp_path, "a", "b", "c", **more) as nodes:
         old = await nodes.leader_of_all()
         for node in nodes.by_name.values():
-            await until(lambda node=node: len(node.connected_members) == 2)
+            await until_async(lambda node=node: len(node.connected_members) == 2)
         for name, node in nodes.by_name.items():
             await put(node, name.encode())
         await old.stop()
@@ -48,7 +49,7 @@ async def test_a_snapshot_over_tcp(tmp_path: Path) -> None:
             await put(leader, b"k%d" % number, bytes(5000))
         forget_log(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         assert (await get(back, b"k199")).count == 1
 
 
@@ -96,7 +97,7 @@ async def test_peer_port_in_use_is_reported_and_resources_are_released(
             with pytest.raises(ConfigurationError, match="cannot listen for peers at http://127"):
                 await refused.start()
             await refused.stop()
-        await until(lambda: threading.active_count() == threads)
+        await until_async(lambda: threading.active_count() == threads)
         # The data directory is unlocked too, so the member starts on a free port.
         await nodes.start("b", {"b": urls}, listen_peer_urls=nodes.urls("b")["b"])
 

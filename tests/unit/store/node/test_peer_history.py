@@ -12,9 +12,9 @@ import pytest
 from kvstore.store.node.errors import NotAMemberError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
-from tests.support.time_limits import within_s
-from tests.unit.store.node.nodes import Nodes, get, put, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async, within_s
+from tests.unit.store.node.nodes import Nodes, get, put
 
 
 async def grow(nodes: Nodes, *names: str) -> None:
@@ -24,7 +24,7 @@ async def grow(nodes: Nodes, *names: str) -> None:
         await first.member_add(list(nodes.urls(name)[name]), False)
         cluster = nodes.urls("a", *names[:count])
         node = await nodes.start(name, cluster, initial_cluster_state="existing")
-        await until(lambda node=node: has_published(node))
+        await until_async(lambda node=node: has_published(node))
 
 
 def has_published(node: Node) -> bool:
@@ -61,7 +61,7 @@ async def test_a_second_history_stops_when_former_peers_return(
     assert f"member replace {second.member_id:x}" in reason.message
     assert not {peer.member_id for peer in peers} & second.machine.members.keys()
     await nodes.by_name.pop("a").stop()
-    await until(lambda: any(peer.is_leader for peer in peers))
+    await until_async(lambda: any(peer.is_leader for peer in peers))
     leader = next(peer for peer in peers if peer.is_leader)
     assert (await get(leader, b"original")).count == 1
     assert (await get(leader, b"second")).count == 0

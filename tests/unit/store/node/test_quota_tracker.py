@@ -13,8 +13,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.health_reserve import submit_health
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import in_simulated_time, on_leaping_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import put, running
 
 MIB = 1024**2
 VALUE = bytes(MIB // 4)
@@ -54,7 +55,7 @@ def excess_mib(node: Node) -> float:
     ("names", "kind"),
     [("a", CommandKind.PUT), ("abc", CommandKind.TXN), ("abc", CommandKind.BATCH)],
 )
-@in_simulated_time
+@on_loop
 async def test_concurrent_writes_stop_at_the_quota(
     tmp_path: Path, names: Sequence[str], kind: CommandKind
 ) -> None:
@@ -67,7 +68,7 @@ async def test_concurrent_writes_stop_at_the_quota(
         assert 0 <= excess_mib(members[0]) < 3.5
 
 
-@in_simulated_time
+@on_loop
 async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", quota_bytes=4 * MIB) as nodes:
         members = list(nodes.by_name.values())
@@ -83,7 +84,7 @@ async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
         assert not members[0].alarms()
 
 
-@on_leaping_loop
+@on_loop
 async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=2 * MIB) as nodes:
         node = nodes.by_name["a"]
@@ -91,7 +92,7 @@ async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) ->
         # Each of these small entries stores the value again.
         copy = rpc_pb2.PutRequest(key=b"k", ignore_value=True).SerializeToString()
         await asyncio.gather(*(node.write_async(CommandKind.PUT, copy) for _ in range(80)))
-        await until(node.alarms)
+        await until_async(node.alarms)
         overshoot_mib = excess_mib(node)
         assert overshoot_mib > 16
 

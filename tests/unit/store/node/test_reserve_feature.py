@@ -7,8 +7,9 @@ from pathlib import Path
 
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine.features import HEALTH_RESERVE
-from tests.unit.store.node.nodes import put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import put, running
 from tests.unit.store.node.test_backups import blocked
 
 QUOTA_BYTES = 4 * 1024**2
@@ -30,7 +31,7 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
             await fill_to_the_margin(node)
             async with blocked(node.runtime.opened.files, "open_store") as reached:
                 defragmenting = asyncio.create_task(node.defragment())
-                await until(reached)
+                await until_async(reached)
                 await node.background_tasks.features.decide()
             await defragmenting
             assert HEALTH_RESERVE not in node.machine.features

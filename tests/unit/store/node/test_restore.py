@@ -12,8 +12,8 @@ import pytest
 from kvstore.store.node.data.restore import RestoreError, restore
 from kvstore.store.node.node import Node
 from kvstore.store.storage.wal import WalIdentity
+from tests.support.event_loops import on_loop
 from tests.unit.store.node.nodes import Nodes, get, put, running
-from tests.unit.store.node.on_loop import on_loop
 
 CLUSTER = {"a": ("http://a:2380",), "b": ("http://b:2380",)}
 

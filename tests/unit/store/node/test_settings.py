@@ -11,8 +11,9 @@ import pytest
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import BatchAction, BatchItem
-from tests.unit.store.node.nodes import Nodes, grant, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, grant, put, running
 
 ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "heartbeat_ms": (30, 45),
@@ -62,10 +63,10 @@ async def test_revisions_beyond_the_retention_are_compacted(
         node = nodes.by_name["a"]
         for _ in range(30):
             await put(node, b"k")
-        await until(lambda: node.compact_revision == node.revision - 10)
+        await until_async(lambda: node.compact_revision == node.revision - 10)
         for _ in range(5):
             await put(node, b"k")
-        await until(lambda: node.compact_revision == node.revision - 10)
+        await until_async(lambda: node.compact_revision == node.revision - 10)
 
 
 @on_loop
@@ -74,7 +75,7 @@ async def test_hashes_are_compared_at_the_configured_interval(tmp_path: Path, se
     settings = {"compact_hash_check_s": 0.0, setting: 0.05}
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
-        await until(lambda: leader.background_tasks.corruption_checker.equal >= 2)
+        await until_async(lambda: leader.background_tasks.corruption_checker.equal >= 2)
 
 
 @on_loop
@@ -88,11 +89,11 @@ async def test_partitioned_member_increases_its_term_only_without_pre_vote(
         term = leader.term
         nodes.network.isolate(cut_off.member_id)
         if pre_vote:
-            await until(lambda: not cut_off.leader_id)
+            await until_async(lambda: not cut_off.leader_id)
             await asyncio.sleep(0.5)
             assert cut_off.term == term
         else:
-            await until(lambda: cut_off.term > term + 1)
+            await until_async(lambda: cut_off.term > term + 1)
 
 
 @on_loop
@@ -116,7 +117,7 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
         assert [each.machine.config.min_lease_ttl_s for each in members] == [1, 2, 9]
         for leading in members:
             await nodes.have_lead(leading)
-            await until(
+            await until_async(
                 lambda leader=leading: all(m.leader_id == leader.member_id for m in members)
             )
             for asked in members:
@@ -133,6 +134,6 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
         async def hashes_match() -> bool:
             return len({await each.hash() for each in members}) == 1
 
-        await until(hashes_match)
+        await until_async(hashes_match)
     finally:
         await nodes.stop_all()

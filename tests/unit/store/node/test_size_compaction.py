@@ -13,8 +13,9 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.nodes import get, put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import get, put, running
 
 SETTINGS: dict[str, Any] = {
     "quota_bytes": 12_000_000,
@@ -32,7 +33,7 @@ async def rewrite(node: Node, sizes: Iterable[int]) -> None:
         await asyncio.sleep(1 / 6)
 
 
-@on_leaping_loop
+@on_loop
 @pytest.mark.parametrize("spread", [0, 90_000])
 async def test_rewrites_never_fill_the_quota(tmp_path: Path, spread: int) -> None:
     rng = random.Random(1)
@@ -44,7 +45,7 @@ async def test_rewrites_never_fill_the_quota(tmp_path: Path, spread: int) -> Non
         assert (await get(node, b"k", revision=node.revision - 30)).kvs
 
 
-@on_leaping_loop
+@on_loop
 async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **SETTINGS) as nodes:
         node = nodes.by_name["a"]
@@ -61,10 +62,10 @@ async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path) -> None:
 
         request = rpc_pb2.DeleteRangeRequest(key=b"live/", range_end=b"live0")
         await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
-        await until(lambda: node.status().db_in_use < 1_000_000)
+        await until_async(lambda: node.status().db_in_use < 1_000_000)
 
 
-@on_leaping_loop
+@on_loop
 async def test_follower_protects_its_smaller_quota_after_a_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", unsafe_no_fsync=True) as nodes:
         leader = nodes.by_name["a"]
@@ -72,12 +73,12 @@ async def test_follower_protects_its_smaller_quota_after_a_restart(tmp_path: Pat
         await nodes.by_name["b"].stop()
         follower = await nodes.start("b", nodes.urls("a", "b"), **SETTINGS)
         await nodes.have_lead(leader)
-        await until(lambda: leader.compact_revision > 0)
+        await until_async(lambda: leader.compact_revision > 0)
         await rewrite(leader, [100_000] * 60)
         assert not follower.alarms() and leader.compact_revision < leader.revision - 30
 
 
-@on_leaping_loop
+@on_loop
 async def test_skipped_revisions_do_not_count_as_retained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,4 +91,6 @@ async def test_skipped_revisions_do_not_count_as_retained(
             if raised:
                 await node.write_async(CommandKind.RAISE_REVISION, raised.to_bytes(8))
             revisions.append(raised or await put(node, b"k"))
-            await until(lambda: node.compact_revision == revisions[-11] and node.machine.swept)
+            await until_async(
+                lambda: node.compact_revision == revisions[-11] and node.machine.swept
+            )

@@ -16,8 +16,9 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
-from tests.unit.store.node.nodes import forget_log, put, running, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import forget_log, put, running
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
@@ -43,7 +44,7 @@ async def test_every_member_compacts_its_log_after_a_snapshot(
                 await put(leader, b"k", _VALUE)
                 return raft.floor_index > before + 10
 
-            await until(log_compacted)
+            await until_async(log_compacted)
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
@@ -58,14 +59,14 @@ async def test_failed_snapshot_attempt_is_retried(
             broken.setattr(Snapshots, "_unneeded", lambda self: 1 // 0)
             for _ in range(6):
                 await put(node, b"k", _VALUE)
-            await until(lambda: "ZeroDivisionError" in caplog.text)
+            await until_async(lambda: "ZeroDivisionError" in caplog.text)
         before = node.runtime.core.raft.floor_index
 
         async def log_compacted() -> bool:
             await put(node, b"k", _VALUE)
             return node.runtime.core.raft.floor_index > before
 
-        await until(log_compacted)
+        await until_async(log_compacted)
 
 
 @on_loop
@@ -94,11 +95,11 @@ async def test_snapshot_for_a_follower_is_verified_once(
             await put(leader, b"k")
             return not snapshots._needs_second_snapshot(leader.runtime.core.applier.applied_index)
 
-        await until(has_two)
-        await until(lambda: not snapshots.due())
+        await until_async(has_two)
+        await until_async(lambda: not snapshots.due())
         monkeypatch.setattr(snapshot, "verify", count)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
         latest = leader.runtime.snapshots.latest
         assert latest is not None
         # It may have created another snapshot in the meantime.
@@ -131,7 +132,7 @@ async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
         forget_log(leader)
         monkeypatch.setattr(Snapshots, "received", receive_twice)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.stopped or back.revision == leader.revision)
+        await until_async(lambda: back.stopped or back.revision == leader.revision)
         assert not back.stopped
         assert len(times) == 1
         assert times[0].exists()
@@ -167,7 +168,7 @@ async def test_new_cluster_does_not_send_a_snapshot_its_first_member_never_insta
         await alone.member_add(["http://new:2380"], True)
         urls = nodes.urls(name, "new")
         new = await nodes.start("new", urls, initial_cluster_state="existing")
-        await until(lambda: {*new.machine.members} == {*alone.machine.members})
+        await until_async(lambda: {*new.machine.members} == {*alone.machine.members})
 
 
 @on_loop
@@ -183,7 +184,7 @@ async def test_corrupt_snapshot_does_not_block_a_follower(tmp_path: Path) -> Non
         damaged.write_bytes(damaged.read_bytes()[:-1])
         forget_log(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until(lambda: back.revision == leader.revision)
+        await until_async(lambda: back.revision == leader.revision)
 
 
 @on_loop

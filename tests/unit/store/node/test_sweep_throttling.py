@@ -15,9 +15,9 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-from tests.unit.store.node.nodes import get, put, running, until
-from tests.unit.store.node.on_loop import on_leaping_loop
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
+from tests.support.event_loops import SimulatedLoop, on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import get, put, running
 
 SLEEP_S: Final = 0.5
 """The sleep after each slice."""
@@ -35,19 +35,19 @@ async def _compact(node: Node) -> None:
     await node.write_async(CommandKind.COMPACT, request.SerializeToString())
 
 
-@on_leaping_loop
+@on_loop
 async def test_sweep_does_not_sleep_while_the_member_is_idle(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **SETTINGS) as nodes:
         node = nodes.by_name["a"]
         await _compact(node)
         loop = asyncio.get_running_loop()
-        assert isinstance(loop, LeapingLoop)
-        before_s = loop.leaps.leapt_s
-        await until(lambda: node.machine.swept)
-        assert loop.leaps.leapt_s - before_s < 4 * SLEEP_S, "the sweep slept after each slice"
+        assert isinstance(loop, SimulatedLoop)
+        before_s = loop.skipped_s
+        await until_async(lambda: node.machine.swept)
+        assert loop.skipped_s - before_s < 4 * SLEEP_S, "the sweep slept after each slice"
 
 
-@on_leaping_loop
+@on_loop
 async def test_sweep_sleeps_after_each_slice_while_clients_are_active(tmp_path: Path) -> None:
     for send_request in (put, get):
         async with running(tmp_path / send_request.__name__, "a", **SETTINGS) as nodes:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,35 +23,12 @@ from kvstore.store.storage.snapshot import SnapshotHeader, SnapshotWriter
 from kvstore.store.storage.store import EngineInfo
 from raft.messages import Append, Heartbeat, InstallSnapshot, Message
 from raft.types import ConfState, Entry, EntryKind, SnapshotMeta
+from tests.support.ports import free_ports
 from tests.support.proxy import PeerProxy
-from tests.support.servers import free_ports
+from tests.support.time_limits import until_async
 
 CLUSTER = 0xC1
 CONF = ConfState((1, 2))
-
-
-def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Runs a test on its own event loop, and fails it on any unhandled exception in the loop."""
-
-    @functools.wraps(test)
-    def run(*args: Any, **kwargs: Any) -> None:
-        failures: list[dict[str, Any]] = []
-
-        async def main() -> None:
-            asyncio.get_running_loop().set_exception_handler(lambda _l, c: failures.append(c))
-            async with asyncio.timeout(20):
-                await test(*args, **kwargs)
-
-        asyncio.run(main())
-        assert not failures
-
-    return run
-
-
-async def until(condition: Callable[[], Any]) -> Any:
-    while not (value := condition()):  # noqa: ASYNC110 - what it waits for has no event
-        await asyncio.sleep(0.002)
-    return value
 
 
 class PeerHarness:
@@ -161,7 +137,7 @@ class PeerGroup:
         for harness in self.harnesses:
             for other in self.harnesses:
                 if other is not harness:
-                    await until(lambda s=harness, o=other: s.peers.active_since(o.number))
+                    await until_async(lambda s=harness, o=other: s.peers.active_since(o.number))
         return self.harnesses
 
     async def __aexit__(self, *failure: object) -> None:

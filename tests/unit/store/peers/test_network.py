@@ -12,7 +12,8 @@ from kvstore.store.peers import channel, link, window, wire
 from kvstore.store.peers.network import Peers
 from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
-from tests.support.time_limits import within_s
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async, within_s
 from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
@@ -20,14 +21,12 @@ from tests.unit.store.peers.harness import (
     append,
     heartbeat,
     lines,
-    on_a_loop,
-    until,
 )
 
 # Messages
 
 
-@on_a_loop
+@on_loop
 async def test_messages_of_one_iteration_arrive_as_one_batch_in_both_directions(
     tmp_path: Path,
 ) -> None:
@@ -35,18 +34,18 @@ async def test_messages_of_one_iteration_arrive_as_one_batch_in_both_directions(
         sent = [heartbeat(1, 2, commit) for commit in range(3)]
         one.peers.send(2, sent)
         two.peers.send(1, [append(2, 1, 5000)])
-        await until(lambda: two.batches and one.batches)
+        await until_async(lambda: two.batches and one.batches)
         assert two.batches == [sent]
         assert isinstance(one.messages()[0], Append)
         one.peers.send(2, [heartbeat(1, 2, 9)])
-        await until(lambda: len(two.batches) == 2)
+        await until_async(lambda: len(two.batches) == 2)
         assert one.metric("etcd_network_peer_sent_bytes_total", To="2") > 40
         assert two.metric("etcd_network_peer_received_bytes_total", From="1") > 40
         assert one.unreachable == []
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_large_batch_is_split_into_frames_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,21 +53,21 @@ async def test_large_batch_is_split_into_frames_in_order(
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 3000, index) for index in range(1, 40)]
         one.peers.send(2, sent)
-        await until(lambda: len(two.messages()) == len(sent))
+        await until_async(lambda: len(two.messages()) == len(sent))
         assert two.messages() == sent
         assert 8 <= len(two.batches) <= 12
 
 
-@on_a_loop
+@on_loop
 async def test_large_message_arrives_intact(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         message = append(1, 2, 9 * 1024**2)
         one.peers.send(2, [message])
-        await until(lambda: two.batches)
+        await until_async(lambda: two.batches)
         assert two.messages() == [message]
 
 
-@on_a_loop
+@on_loop
 async def test_messages_without_a_connection_are_dropped_and_reported(
     tmp_path: Path,
 ) -> None:
@@ -78,7 +77,7 @@ async def test_messages_without_a_connection_are_dropped_and_reported(
         one.peers.send(2, [heartbeat(1, 2)] * 3)
         one.peers.send(77, [heartbeat(1, 77)])
         assert one.unreachable == []  # The callback never runs inside `send`.
-        await until(lambda: len(one.unreachable) == 2)
+        await until_async(lambda: len(one.unreachable) == 2)
         assert sorted(one.unreachable) == [2, 77]
         assert one.metric("etcd_network_peer_sent_failures_total", To="2") == 3
         assert one.peers.active_since(2) is None
@@ -89,39 +88,39 @@ async def test_messages_without_a_connection_are_dropped_and_reported(
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_queue_for_a_stalled_reader_is_limited_by_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 2 * 1024**2
     monkeypatch.setattr(link, "MESSAGES_QUEUED_BYTES_MAX", limit)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        inbound = await until(lambda: two.peers._inbound.get((1, Purpose.BULK)))
+        inbound = await until_async(lambda: two.peers._inbound.get((1, Purpose.BULK)))
         inbound.pause_receiving(True)
         dialed = one.peers._links[2]
         for index in range(1, 101):
             one.peers.send(2, [append(1, 2, 200_000, index)])
             await asyncio.sleep(0)
             assert dialed._large.size_bytes <= limit
-        await until(lambda: one.unreachable)
+        await until_async(lambda: one.unreachable)
         assert dialed.dropped > 0
         assert dialed._bulk is not None
         assert dialed._bulk.unsent_bytes() <= 2 * channel.FRAME_BYTES_TARGET
         inbound.pause_receiving(False)
-        await until(lambda: len(two.messages()) == 100 - dialed.dropped)
+        await until_async(lambda: len(two.messages()) == 100 - dialed.dropped)
         one.peers.send(2, [heartbeat(1, 2, 5)])
-        await until(lambda: two.messages()[-1] == heartbeat(1, 2, 5))
+        await until_async(lambda: two.messages()[-1] == heartbeat(1, 2, 5))
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_queue_is_limited_by_message_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "MESSAGES_QUEUED_MAX", 10)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         one.peers.send(2, [heartbeat(1, 2, commit) for commit in range(25)])
-        await until(lambda: two.batches)
+        await until_async(lambda: two.batches)
         assert two.messages() == [heartbeat(1, 2, commit) for commit in range(10)]
         assert one.peers._links[2].dropped == 15
 
@@ -129,29 +128,29 @@ async def test_queue_is_limited_by_message_count(
 # Disconnection and reconnection
 
 
-@on_a_loop
+@on_loop
 async def test_broken_connection_is_detected_and_reestablished(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         first = one.peers.active_since(2)
         two.peers._inbound[1, Purpose.PEER].abort("cut")
-        await until(lambda: 2 in one.unreachable)
-        second = await until(lambda: one.peers.active_since(2))
+        await until_async(lambda: 2 in one.unreachable)
+        second = await until_async(lambda: one.peers.active_since(2))
         assert second > first
         one.peers.send(2, [heartbeat(1, 2)])
-        await until(lambda: two.messages())
+        await until_async(lambda: two.messages())
 
 
-@on_a_loop
+@on_loop
 async def test_restarted_peer_is_reconnected_promptly(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
-        await until(lambda: one.peers.active_since(2) is None)
+        await until_async(lambda: one.peers.active_since(2) is None)
         await asyncio.sleep(0.3)
         two.peers = Peers(two.local, two.network)
         await two.peers.start()
         add_peers(two, one)
         started = asyncio.get_running_loop().time()
-        await until(lambda: one.peers.active_since(2) and two.peers.active_since(1))
+        await until_async(lambda: one.peers.active_since(2) and two.peers.active_since(1))
         assert asyncio.get_running_loop().time() - started < within_s(0.8)
 
 
@@ -161,7 +160,7 @@ def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: P
 
     async def main() -> None:
         async with PeerGroup(tmp_path, 1, 2) as (one, _):
-            await until(lambda: one.metric(f"{name}_count", To="2"))
+            await until_async(lambda: one.metric(f"{name}_count", To="2"))
             took_ms = one.metric(f"{name}_sum", To="2") * 1000
             # uvloop's clock has a resolution of one millisecond.
             assert abs(took_ms - round(took_ms)) > 1e-6
@@ -170,23 +169,23 @@ def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: P
         runner.run(asyncio.wait_for(main(), 20))
 
 
-@on_a_loop
+@on_loop
 async def test_peer_that_misses_pings_is_redialed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel, "PING_S", 0.02)
     monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.1)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        await until(
+        await until_async(
             lambda: one.metric("etcd_network_peer_round_trip_time_seconds_count", To="2") >= 3
         )
         first = one.peers.active_since(2)
         two.peers._inbound[1, Purpose.PEER].pause_receiving(True)
-        await until(lambda: 2 in one.unreachable)
-        assert await until(lambda: one.peers.active_since(2)) > first
+        await until_async(lambda: 2 in one.unreachable)
+        assert await until_async(lambda: one.peers.active_since(2)) > first
 
 
-@on_a_loop
+@on_loop
 async def test_corrupt_frame_length_does_not_swallow_later_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,7 +194,7 @@ async def test_corrupt_frame_length_does_not_swallow_later_frames(
     monkeypatch.setattr(channel, "PING_TIMEOUT_MAX_S", 0.4)
     monkeypatch.setattr(window, "ACK_TIMEOUT_S", 0.01)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        bulk = await until(lambda: one.peers._links[2]._bulk)
+        bulk = await until_async(lambda: one.peers._links[2]._bulk)
         damaged = bytearray(wire.frame(FrameKind.MESSAGES, [to_wire(append(1, 2, 8))]))
         damaged[1] ^= 0x80
         bulk.write(bytes(damaged))
@@ -207,15 +206,15 @@ async def test_corrupt_frame_length_does_not_swallow_later_frames(
             await asyncio.sleep(0.005)
 
 
-@on_a_loop
+@on_loop
 async def test_removed_member_is_disconnected_permanently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2, 3) as (one, two, three):
         add_peers(one, three)
-        await until(lambda: two.peers.active_since(1) is None)
-        await until(lambda: lines(caplog, "member 2 was removed from the cluster"))
-        await until(lambda: two.removal_notices)
+        await until_async(lambda: two.peers.active_since(1) is None)
+        await until_async(lambda: lines(caplog, "member 2 was removed from the cluster"))
+        await until_async(lambda: two.removal_notices)
         assert not three.removal_notices
         await asyncio.sleep(0.2)
         two.peers.send(1, [heartbeat(2, 1)])
@@ -227,7 +226,7 @@ async def test_removed_member_is_disconnected_permanently(
         assert (len(rejections), len(failures)) == (1, 1)
 
 
-@on_a_loop
+@on_loop
 async def test_peer_that_starts_late_causes_no_warning_at_first(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,24 +234,24 @@ async def test_peer_that_starts_late_causes_no_warning_at_first(
     first, second = PeerHarness(1, tmp_path), PeerHarness(2, tmp_path)
     await first.peers.start()
     add_peers(first, second)
-    await until(lambda: lines(caplog, "member 2 is not reachable yet"))
+    await until_async(lambda: lines(caplog, "member 2 is not reachable yet"))
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
     monkeypatch.setattr(link, "QUIET_START_S", 0.0)
-    await until(lambda: lines(caplog, "cannot connect to member 2"))
+    await until_async(lambda: lines(caplog, "cannot connect to member 2"))
     await second.peers.start()
-    await until(lambda: first.peers.active_since(2))
+    await until_async(lambda: first.peers.active_since(2))
     await first.peers.stop()
     await second.peers.stop()
 
 
-@on_a_loop
+@on_loop
 async def test_a_new_address_is_used(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
         moved = PeerHarness(2, tmp_path)
         await moved.peers.start()
         add_peers(one, moved)
-        await until(lambda: one.peers.active_since(2))
+        await until_async(lambda: one.peers.active_since(2))
         one.peers.send(2, [heartbeat(1, 2)])
-        await until(lambda: moved.messages())
+        await until_async(lambda: moved.messages())
         await moved.peers.stop()

@@ -25,7 +25,9 @@ from kvstore.store.peers.wire import FrameKind, Purpose
 from kvstore.store.statemachine import Member
 from raft.messages import to_wire
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import free_ports
+from tests.support.event_loops import on_loop
+from tests.support.ports import free_ports
+from tests.support.time_limits import until_async
 from tests.unit.security.tls_harness import settings_of
 from tests.unit.store.peers.harness import (
     CLUSTER,
@@ -37,16 +39,14 @@ from tests.unit.store.peers.harness import (
     heartbeat,
     hello,
     lines,
-    on_a_loop,
     raw,
     snapshot_file,
-    until,
 )
 
 # Handshakes
 
 
-@on_a_loop
+@on_loop
 async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -55,8 +55,8 @@ async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
     await foreign.peers.start()
     add_peers(foreign, ours)
     add_peers(ours, foreign)
-    await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
-    await until(lambda: lines(caplog, "cannot connect to member 1"))
+    await until_async(lambda: lines(caplog, "rejected member 2 of cluster bad"))
+    await until_async(lambda: lines(caplog, "cannot connect to member 1"))
     await asyncio.sleep(0.4)  # Long enough for several attempts.
     reported = lines(caplog, "cannot connect to member 1")
     assert len(reported) == len(lines(caplog, "rejected member 2 of cluster bad")) == 1
@@ -69,7 +69,7 @@ async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
     await ours.peers.stop()
 
 
-@on_a_loop
+@on_loop
 async def test_learners_do_not_count_toward_a_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -81,52 +81,52 @@ async def test_learners_do_not_count_toward_a_majority(
         one.peers.update(one.other_members)
         await old.peers.start()
         add_peers(old, one)
-        (reported,) = await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
+        (reported,) = await until_async(lambda: lines(caplog, "rejected member 2 of cluster bad"))
         assert "majority" not in reported
         await old.peers.stop()
 
 
-@on_a_loop
+@on_loop
 async def test_connection_to_the_wrong_member_is_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         one.peers.update([two.member(), Member(3, "m3", (two.url,))])
-        await until(lambda: lines(caplog, "this is member 2, not member 3"))
+        await until_async(lambda: lines(caplog, "this is member 2, not member 3"))
         assert one.peers.active_since(3) is None
 
 
-@on_a_loop
+@on_loop
 async def test_unknown_member_of_the_same_cluster_can_exchange_messages(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1) as (one,):
         late = PeerHarness(9, tmp_path)
         await late.peers.start()
         add_peers(late, one)
-        await until(lambda: late.peers.active_since(1))
+        await until_async(lambda: late.peers.active_since(1))
         late.peers.send(1, [heartbeat(9, 1)])
-        await until(lambda: one.messages())
-        await until(lambda: one.peers._unknown_peers[9].connected_at)
+        await until_async(lambda: one.messages())
+        await until_async(lambda: one.peers._unknown_peers[9].connected_at)
         one.peers.send(9, [heartbeat(1, 9)])
-        await until(lambda: late.messages())
+        await until_async(lambda: late.messages())
         assert one.peers.active_since(9) is None  # It is active only once it is a member.
         add_peers(one, late)
         assert one.peers.active_since(9) is not None
         await late.peers.stop()
-        await until(lambda: one.peers.active_since(9) is None)
+        await until_async(lambda: one.peers.active_since(9) is None)
 
 
-@on_a_loop
+@on_loop
 async def test_unknown_peer_is_discarded_when_it_disconnects(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1) as (one,):
         late = PeerHarness(9, tmp_path)
         await late.peers.start()
         add_peers(late, one)
-        await until(lambda: one.peers._unknown_peers)
+        await until_async(lambda: one.peers._unknown_peers)
         await late.peers.stop()
-        await until(lambda: not one.peers._unknown_peers)
+        await until_async(lambda: not one.peers._unknown_peers)
 
 
-@on_a_loop
+@on_loop
 async def test_removed_member_cannot_reconnect_as_an_unknown_peer(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -135,7 +135,7 @@ async def test_removed_member_cannot_reconnect_as_an_unknown_peer(
         late = PeerHarness(9, tmp_path)
         await late.peers.start()
         add_peers(late, one)
-        await until(lambda: lines(caplog, "member 9 was removed from the cluster"))
+        await until_async(lambda: lines(caplog, "member 9 was removed from the cluster"))
         assert not one.peers._unknown_peers
         await late.peers.stop()
 
@@ -153,7 +153,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("name", GARBAGE)
-@on_a_loop
+@on_loop
 async def test_garbage_instead_of_a_handshake_closes_the_connection_and_logs_once(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -165,8 +165,8 @@ async def test_garbage_instead_of_a_handshake_closes_the_connection_and_logs_onc
                 continue
             assert answer == b""
             writer.close()
-        await until(lambda: lines(caplog, "malformed data"))
-        await until(lambda: not one.peers._server._open)
+        await until_async(lambda: lines(caplog, "malformed data"))
+        await until_async(lambda: not one.peers._server._open)
         assert len(lines(caplog, "malformed data")) == 1
         assert one.messages() == []
 
@@ -183,7 +183,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-@on_a_loop
+@on_loop
 async def test_invalid_handshake_is_rejected_with_a_reason(name: str, tmp_path: Path) -> None:
     changes, reason = REFUSED[name]
     async with PeerGroup(tmp_path, 1, 2) as (one, _two):
@@ -207,7 +207,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("name", MALFORMED)
-@on_a_loop
+@on_loop
 async def test_malformed_frame_closes_the_connection(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -219,12 +219,14 @@ async def test_malformed_frame_closes_the_connection(
         else:
             assert answer in (b"", wire.frame(FrameKind.WELCOME, CLUSTER, 1))
             writer.close()
-        await until(lambda: lines(caplog, "closed the connection from member 2: malformed data"))
+        await until_async(
+            lambda: lines(caplog, "closed the connection from member 2: malformed data")
+        )
         assert one.messages() == []
         assert one.metric("etcd_network_peer_received_failures_total", From="2") == 1
 
 
-@on_a_loop
+@on_loop
 async def test_connection_without_a_handshake_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,21 +241,21 @@ async def test_connection_without_a_handshake_times_out(
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "INBOUND_CONNECTIONS_MAX", 0)
     async with PeerGroup(tmp_path, 1) as (one,):
         # Each peer may need three connections.
         one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])
         opened = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(6)]
-        await until(lambda: sum(reader.at_eof() for reader, _ in opened) == 3)
+        await until_async(lambda: sum(reader.at_eof() for reader, _ in opened) == 3)
         assert len(one.peers._server._open) == 3
         for _, writer in opened:
             writer.close()
-        await until(lambda: not one.peers._server._open)
+        await until_async(lambda: not one.peers._server._open)
 
 
-@on_a_loop
+@on_loop
 async def test_port_in_use_is_reported(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1) as (one,):
         rival = PeerHarness(2, tmp_path)
@@ -268,7 +270,7 @@ async def test_port_in_use_is_reported(tmp_path: Path) -> None:
 # RPCs
 
 
-@on_a_loop
+@on_loop
 async def test_rpc_responses_may_arrive_out_of_order(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         slow = asyncio.create_task(one.peers.call(2, "wait", b"1", 5.0))
@@ -278,7 +280,7 @@ async def test_rpc_responses_may_arrive_out_of_order(tmp_path: Path) -> None:
         assert await slow == b"done"
 
 
-@on_a_loop
+@on_loop
 async def test_rpc_errors_preserve_code_and_message(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -295,7 +297,7 @@ async def test_rpc_errors_preserve_code_and_message(
         assert lines(caplog, "peer RPC handler failed")
 
 
-@on_a_loop
+@on_loop
 async def test_rpc_without_a_response_times_out_or_fails_with_the_connection(
     tmp_path: Path,
 ) -> None:
@@ -303,7 +305,7 @@ async def test_rpc_without_a_response_times_out_or_fails_with_the_connection(
         with pytest.raises(TimeoutError):
             await one.peers.call(2, "wait", b"", 0.02)
         waiting = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
-        await until(lambda: len(two.requests) == 2)
+        await until_async(lambda: len(two.requests) == 2)
         two.peers._inbound[1, Purpose.PEER].abort("cut")
         with pytest.raises(ConnectionError, match="lost the connection"):
             await waiting
@@ -311,7 +313,7 @@ async def test_rpc_without_a_response_times_out_or_fails_with_the_connection(
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_concurrent_rpcs_are_limited_on_both_sides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,7 +321,7 @@ async def test_concurrent_rpcs_are_limited_on_both_sides(
     monkeypatch.setattr(link, "CALLS_PENDING_MAX", 3)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         waiting = [asyncio.create_task(one.peers.call(2, "wait", b"", 5.0)) for _ in range(2)]
-        await until(lambda: len(two.requests) == 2)
+        await until_async(lambda: len(two.requests) == 2)
         with pytest.raises(EtcdError) as caught:
             await one.peers.call(2, "echo", b"", 5.0)
         assert caught.value == TOO_MANY_REQUESTS
@@ -331,7 +333,7 @@ async def test_concurrent_rpcs_are_limited_on_both_sides(
         assert results.count(TOO_MANY_REQUESTS) >= 1
 
 
-@on_a_loop
+@on_loop
 async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(tmp_path / "1.sock"))
@@ -339,7 +341,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, scheme="unix") as (one, two):
         one.peers.send(2, [heartbeat(1, 2)])
         two.peers.send(1, [heartbeat(2, 1)])
-        await until(lambda: two.batches and one.batches)
+        await until_async(lambda: two.batches and one.batches)
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
         assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
         assert one.peers.ports == []
@@ -349,7 +351,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
     assert not [name for name in os.listdir(tmp_path) if name.endswith(".sock")]
 
 
-@on_a_loop
+@on_loop
 async def test_regular_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "1.sock").write_text("mine")
     with pytest.raises(OSError, match="cannot listen for peers"):
@@ -357,7 +359,7 @@ async def test_regular_file_at_the_socket_path_is_not_removed(tmp_path: Path) ->
     assert (tmp_path / "1.sock").read_text() == "mine"
 
 
-@on_a_loop
+@on_loop
 async def test_any_client_can_fetch_the_member_list(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1) as (one,):
         cluster = await TcpNetwork().fetch_cluster(one.url)
@@ -370,7 +372,7 @@ async def test_any_client_can_fetch_the_member_list(tmp_path: Path) -> None:
         await TcpNetwork().fetch_cluster("https://127.0.0.1:1")
 
 
-@on_a_loop
+@on_loop
 async def test_identified_requester_also_gets_its_join_status(tmp_path: Path) -> None:
     async def join_status(requester_id: int) -> JoinStatus:
         return JoinStatus(JoinState.ADMITTED, requester_id, 3)
@@ -388,7 +390,7 @@ async def test_identified_requester_also_gets_its_join_status(tmp_path: Path) ->
     await station.peers.stop()
 
 
-@on_a_loop
+@on_loop
 async def test_waiting_member_responds_only_to_other_empty_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -410,17 +412,17 @@ async def test_waiting_member_responds_only_to_other_empty_members(
             await TcpNetwork().fetch_cluster(early.url, requester_id)
     await running.peers.start()
     add_peers(running, early)
-    await until(lambda: running.unreachable or running.peers._links[1]._logged_errors)
+    await until_async(lambda: running.unreachable or running.peers._links[1]._logged_errors)
     assert "this member has not begun yet" in str(running.peers._links[1]._logged_errors)
     await port.stop()
     await early.peers.start()  # Immediately, on the same port.
-    await until(lambda: running.peers.active_since(1))
+    await until_async(lambda: running.peers.active_since(1))
     assert requesters == [77]
     await running.peers.stop()
     await early.peers.stop()
 
 
-@on_a_loop
+@on_loop
 async def test_fetching_members_from_another_kind_of_server_fails_cleanly() -> None:
     async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -438,7 +440,7 @@ async def test_fetching_members_from_another_kind_of_server_fails_cleanly() -> N
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="requires the openssl binary")
-@on_a_loop
+@on_loop
 async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
@@ -452,7 +454,7 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
         two,
     ):
         one.peers.send(2, [append(1, 2, 300_000)])
-        await until(lambda: two.messages())
+        await until_async(lambda: two.messages())
         assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
         path = snapshot_file(tmp_path / "out", 1024**2)
         assert await one.peers.send_snapshot(2, announcement(), path)
@@ -460,7 +462,7 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
             await TcpNetwork(client_tls=ssl.create_default_context()).fetch_cluster(one.url)
 
 
-@on_a_loop
+@on_loop
 async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> None:
     ca = CertificateAuthority(tmp_path)
     settings = settings_of(ca, ca.issue("member"), prefix="peer-", checks_addresses=True)
@@ -470,7 +472,7 @@ async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> 
     tls["server_tls"] = security.members(TLS_REQUIRED_FRAME)
     async with PeerGroup(tmp_path, 1, 2, scheme="https", **tls) as (one, two):
         one.peers.send(2, [append(1, 2, 3_000_000)])
-        await until(lambda: two.messages())
+        await until_async(lambda: two.messages())
         assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
         path = snapshot_file(tmp_path / "out", 8 * 1024**2)
         assert await one.peers.send_snapshot(2, announcement(), path)
@@ -482,7 +484,7 @@ async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> 
     await security.close()
 
 
-@on_a_loop
+@on_loop
 async def test_localhost_binds_one_address_without_ipv6(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

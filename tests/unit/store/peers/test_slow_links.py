@@ -13,7 +13,9 @@ import pytest
 from kvstore.store.peers import channel, server, snapshot_transfer
 from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
+from tests.support.event_loops import on_loop
 from tests.support.proxy import Cut, PeerProxy, Rules
+from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
@@ -21,9 +23,7 @@ from tests.unit.store.peers.harness import (
     append,
     heartbeat,
     lines,
-    on_a_loop,
     snapshot_file,
-    until,
 )
 
 BYTES_PER_S = 1e6
@@ -37,11 +37,11 @@ def proxy() -> Iterator[PeerProxy]:
 
 async def slow_down(proxy: PeerProxy, one: PeerHarness, two: PeerHarness) -> None:
     """Limits the link from `one` to `two` to `BYTES_PER_S`."""
-    await until(lambda: (one.number, Purpose.BULK) in two.peers._inbound)
+    await until_async(lambda: (one.number, Purpose.BULK) in two.peers._inbound)
     proxy.set(str(one.number), str(two.number), Rules(bytes_per_s=BYTES_PER_S))
 
 
-@on_a_loop
+@on_loop
 async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
     tmp_path: Path, proxy: PeerProxy
 ) -> None:
@@ -56,7 +56,7 @@ async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
             beats += 1
             sent_at = loop.time()
             one.peers.send(2, [heartbeat(1, 2, beats)])
-            await until(lambda n=beats: heartbeat(1, 2, n) in two.messages())
+            await until_async(lambda n=beats: heartbeat(1, 2, n) in two.messages())
             waits.append(loop.time() - sent_at)
             await asyncio.sleep(0.05)
         assert 3.5 < loop.time() - began < 7
@@ -67,7 +67,7 @@ async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,12 +76,12 @@ async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 3_000_000)])
-        await until(two.messages)
+        await until_async(two.messages)
         assert one.unreachable == []
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,28 +94,28 @@ async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
         assert one.peers.active_since(2)
         proxy.set("1", "2", Rules(cut=Cut.HOLD), Rules(cut=Cut.HOLD))
         began = asyncio.get_running_loop().time()
-        await until(lambda: one.peers.active_since(2) is None)
+        await until_async(lambda: one.peers.active_since(2) is None)
         assert asyncio.get_running_loop().time() - began < 2
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_bulk_connection_is_reestablished_independently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        inbound = await until(lambda: two.peers._inbound.get((1, Purpose.BULK)))
+        inbound = await until_async(lambda: two.peers._inbound.get((1, Purpose.BULK)))
         before = one.peers.active_since(2)
         inbound.abort("cut")
-        await until(lambda: one.unreachable == [2])
+        await until_async(lambda: one.unreachable == [2])
         one.peers.send(2, [append(1, 2, 100)])
-        await until(two.messages)
+        await until_async(two.messages)
         assert one.peers.active_since(2) == before
         assert lines(caplog, "lost the bulk connection to member 2")
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,7 +127,7 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 300_000, index) for index in range(1, 20)]
         one.peers.send(2, [heartbeat(1, 2), *sent])
-        await until(lambda: len(two.messages()) == 20)
+        await until_async(lambda: len(two.messages()) == 20)
         assert two.messages() == [heartbeat(1, 2), *sent]
         assert await one.peers._links[2].window() is None
         path = snapshot_file(tmp_path / "out", 3 * 1024**2)
@@ -135,7 +135,7 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,7 +149,7 @@ async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
             sent_at = asyncio.get_running_loop().time()
             beat = heartbeat(1, 2, len(waits))
             one.peers.send(2, [beat])
-            await until(lambda beat=beat: beat in two.messages())
+            await until_async(lambda beat=beat: beat in two.messages())
             waits.append(asyncio.get_running_loop().time() - sent_at)
         assert await sending is True
         assert max(waits) < 1

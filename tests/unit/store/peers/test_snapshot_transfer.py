@@ -14,6 +14,8 @@ from kvstore.store.peers import snapshot_transfer, wire
 from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import Member
 from raft.messages import to_wire
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     CLUSTER,
     PeerGroup,
@@ -22,10 +24,8 @@ from tests.unit.store.peers.harness import (
     heartbeat,
     hello,
     lines,
-    on_a_loop,
     raw,
     snapshot_file,
-    until,
 )
 
 
@@ -33,7 +33,7 @@ def files(station: PeerHarness) -> Sequence[str]:
     return sorted(os.listdir(station.directory)) if station.directory.exists() else []
 
 
-@on_a_loop
+@on_loop
 async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 24 * 1024**2)
@@ -49,10 +49,10 @@ async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path)
         assert received.read_bytes() == path.read_bytes()
         assert received.parent == two.directory
         assert files(two) == [path.name]
-        await until(lambda: len(two.messages()) == beats)
+        await until_async(lambda: len(two.messages()) == beats)
 
 
-@on_a_loop
+@on_loop
 async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
@@ -62,7 +62,7 @@ async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "foreign"])
-@on_a_loop
+@on_loop
 async def test_corrupt_or_foreign_snapshot_is_rejected(
     damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -79,31 +79,31 @@ async def test_corrupt_or_foreign_snapshot_is_rejected(
         assert (two.snapshots, files(two)) == ([], [])
         assert lines(caplog, "rejected the snapshot from 1")
         assert lines(caplog, "member 2 rejected the snapshot")
-        await until(lambda: two.peers._reception is None)
+        await until_async(lambda: two.peers._reception is None)
         assert await one.peers.send_snapshot(
             2, announcement(), snapshot_file(tmp_path / "good", 1024**2)
         )
 
 
-@on_a_loop
+@on_loop
 async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
-        await until(lambda: files(two))
+        await until_async(lambda: files(two))
         assert two.peers._reception is not None
         two.peers._reception._connection.abort("cut")
         assert await sending is False
-        await until(lambda: not files(two) and two.peers._reception is None)
+        await until_async(lambda: not files(two) and two.peers._reception is None)
         assert two.snapshots == []
 
 
-@on_a_loop
+@on_loop
 async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
-        await until(lambda: files(two))
+        await until_async(lambda: files(two))
         second = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         assert await second is True
         assert await first is False
@@ -111,21 +111,21 @@ async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Pat
         assert files(two) == [path.name]
 
 
-@on_a_loop
+@on_loop
 async def test_a_second_sender_waits_until_the_first_is_done(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
-        await until(lambda: files(two))
+        await until_async(lambda: files(two))
         with pytest.raises(ConnectionError, match="a snapshot from 1 is being received"):
             await three.peers.send_snapshot(2, announcement(3), path)
         assert await first is True
-        await until(lambda: two.peers._reception is None)
+        await until_async(lambda: two.peers._reception is None)
         assert await three.peers.send_snapshot(2, announcement(3), path)
 
 
 @pytest.mark.patches
-@on_a_loop
+@on_loop
 async def test_idle_sender_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -151,7 +151,7 @@ SNAPSHOT_GARBAGE = {
 
 
 @pytest.mark.parametrize("name", SNAPSHOT_GARBAGE)
-@on_a_loop
+@on_loop
 async def test_malformed_transfer_leaves_no_file(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -162,12 +162,14 @@ async def test_malformed_transfer_leaves_no_file(
             pass
         else:
             writer.close()
-        await until(lambda: lines(caplog, "closed the connection from member 1: malformed data"))
-        await until(lambda: two.peers._reception is None)
+        await until_async(
+            lambda: lines(caplog, "closed the connection from member 1: malformed data")
+        )
+        await until_async(lambda: two.peers._reception is None)
         assert (files(two), two.snapshots) == ([], [])
 
 
-@on_a_loop
+@on_loop
 async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -179,10 +181,10 @@ async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
         reason = "a chunk has a wrong checksum"
         assert response.endswith(wire.frame(FrameKind.RECEIVED, False, reason))
         assert lines(caplog, reason)
-        await until(lambda: two.peers._reception is None)
+        await until_async(lambda: two.peers._reception is None)
 
 
-@on_a_loop
+@on_loop
 async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Path) -> None:
     logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
     group = PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
@@ -191,7 +193,7 @@ async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Pat
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         pending_call = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
         one.peers.update([two.member(), Member(3, "m3", ("http://127.0.0.1:1",))])
-        await until(lambda: files(two) and two.requests)
+        await until_async(lambda: files(two) and two.requests)
     with pytest.raises(ConnectionError):
         await pending_call
     await asyncio.gather(sending, return_exceptions=True)

@@ -16,7 +16,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 
 __all__ = ("Etcd", "etcdctl", "missing", "running_etcd")

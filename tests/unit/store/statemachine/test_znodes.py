@@ -46,9 +46,9 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
 )
 from kvstore.store.storage.store import Store
+from tests.support.event_loops import on_loop
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.node.nodes import running
-from tests.unit.store.node.on_loop import on_loop
 from tests.unit.store.statemachine.kit import finish
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
 

@@ -25,13 +25,13 @@ from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
+from tests.support.event_loops import on_loop
 from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
+from tests.support.time_limits import until_async
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_server import DnsClient
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 HERE = "payment.service.consul"
 THERE = "payment.service.dc2.consul"
@@ -136,7 +136,7 @@ def executed(service: str, *instances: dict[str, Any], ttl: str = "") -> web.Res
     return web.json_response(data)
 
 
-@on_leaping_loop
+@on_loop
 async def test_remote_prepared_queries_run_in_their_datacenter() -> None:
     name = "readers.query.dc2.consul"
     async with datacenter_setup(user="dns") as (desk, dc2, _):
@@ -188,19 +188,19 @@ async def test_remote_lookup_uses_original_service_name() -> None:
         assert await desk.addresses("my_app.service.consul") == ["10.2.0.1"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_remote_service_is_watched_while_in_use() -> None:
     async with datacenter_setup() as (desk, dc2, _):
         dc2.put("payment", dc2.instance("a"))
         assert await desk.addresses(THERE) == ["10.2.0.1"]
-        await until(lambda: dc2.waiting)
+        await until_async(lambda: dc2.waiting)
         dc2.put("payment", dc2.instance("a"), dc2.instance("b", "10.2.0.2"))
-        await until(lambda: dc2.waiting == 1 and dc2.count("payment") == 3)
+        await until_async(lambda: dc2.waiting == 1 and dc2.count("payment") == 3)
         hits = desk.counts.hits
         assert await desk.addresses(THERE) == ["10.2.0.1", "10.2.0.2"]
         assert desk.counts.hits == hits + 1, "the response must be cached"
         dc2.put("payment")
-        await until(lambda: dc2.waiting == 1 and dc2.count("payment") == 4)
+        await until_async(lambda: dc2.waiting == 1 and dc2.count("payment") == 4)
         assert (await desk.resolve(THERE)).startswith("NXDOMAIN")
         assert desk.cache.watched == {"dc2": 1, "dc3": 0}
         await asyncio.sleep(limits.REMOTE_IDLE_S + 2 * limits.REMOTE_BLOCKING_WAIT_S)
@@ -208,7 +208,7 @@ async def test_remote_service_is_watched_while_in_use() -> None:
         assert not desk.cache._entries
 
 
-@on_leaping_loop
+@on_loop
 async def test_missing_remote_service_is_cached_briefly() -> None:
     async with datacenter_setup() as (desk, dc2, _):
         for _ in range(3):
@@ -220,7 +220,7 @@ async def test_missing_remote_service_is_cached_briefly() -> None:
         assert len(desk.spent) == 2, "each lookup is charged to the budget"
 
 
-@on_leaping_loop
+@on_loop
 async def test_stale_data_is_served_while_datacenter_fails() -> None:
     async with datacenter_setup() as (desk, dc2, _):
         dc2.put("payment", dc2.instance("a"))
@@ -241,7 +241,7 @@ async def test_stale_data_is_served_while_datacenter_fails() -> None:
         assert await desk.addresses(THERE) == ["10.2.0.2"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_queries_do_not_wait_long_for_remote_datacenters() -> None:
     (port,) = free_ports(1)
     async with datacenter_setup(urls={"dc3": f"http://127.0.0.1:{port}"}) as (desk, dc2, _):
@@ -337,7 +337,7 @@ async def test_failover_to_first_datacenter_with_instances() -> None:
         assert await desk.addresses(HERE) == ["10.2.0.1"]
 
 
-@on_leaping_loop
+@on_loop
 async def test_fresh_data_takes_precedence_over_stale_data() -> None:
     with unreachable_url() as away:
         async with datacenter_setup("dc3", "dc2", urls={}) as (desk, dc2, dc3):

@@ -20,13 +20,13 @@ from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.registry.registry import Registry
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
+from tests.support.event_loops import on_loop
 from tests.support.fake_consul import fake_consul
 from tests.support.frontends import http_frontends
+from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of
 from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_server import DnsClient
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 class HttpAndDnsClient(ConsulClient):
@@ -43,7 +43,7 @@ class HttpAndDnsClient(ConsulClient):
         before = queries.current_version()
         response = await self.request("POST", "query", data)
         assert response.status == 200, response.text
-        await until(lambda: queries.current_version() > before)
+        await until_async(lambda: queries.current_version() > before)
         id_: str = json_of(response)["ID"]
         return id_
 
@@ -72,7 +72,7 @@ async def serving_dns(
         await server.start(bound.udp, bound.tcp)
         try:
             assert server.responder.queries is not None
-            await until(server.responder.queries.current_version)
+            await until_async(server.responder.queries.current_version)
             yield DnsClient(server, bound.udp[0].getsockname()[1])
         finally:
             await server.stop()
@@ -123,7 +123,7 @@ async def test_prepared_query_names(tmp_path: Path) -> None:
         await client.by_dns("readers")
         assert dns_client.server.counts.hits == hits + 1, "the response must be cached"
         assert (await client.request("DELETE", f"query/{id_}")).status == 200
-        await until(lambda: _is_gone(client, "readers"))
+        await until_async(lambda: _is_gone(client, "readers"))
 
         await client.create("geo.", "${name.suffix}", Template={"Type": "name_prefix_match"})
         assert len(await client.by_dns("geo.web")) == 3

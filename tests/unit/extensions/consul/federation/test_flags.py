@@ -15,7 +15,7 @@ from kvstore.extensions.consul.federation.datacenters import NEAREST, Datacenter
 from kvstore.server import daemon
 from kvstore.server.settings import read_settings
 from tests.support.fake_consul import fake_consul
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_config import config, error_message
 from tests.unit.server.test_daemon import log

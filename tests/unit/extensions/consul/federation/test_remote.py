@@ -23,10 +23,10 @@ from kvstore.extensions.consul.federation.datacenters import (
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
 from kvstore.extensions.consul.limits import IDLE_S, PROBE_INTERVAL_S
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import on_loop
 from tests.support.fake_consul import fake_consul
 from tests.support.fake_consul import unreachable_url as closed_port_url
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
+from tests.support.time_limits import until_async
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ async def get(
         return status, headers, await connection.body(10**7)
 
 
-@on_leaping_loop
+@on_loop
 async def test_connection_is_reused_unless_idle_too_long() -> None:
     async with fake_consul() as there, remote_datacenter(there.url) as remote:
         there.pages["/v1/x"] = web.Response(text="hello", headers={"X-Consul-Index": "7"})
@@ -106,7 +106,7 @@ async def test_fails_over_to_next_server(
         assert not caplog.records, "one reachable server is enough"
 
 
-@on_leaping_loop
+@on_loop
 async def test_unreachable_datacenter(
     unreachable_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -161,9 +161,9 @@ async def test_close_fails_pending_requests_and_cancel_aborts_them() -> None:
     async with fake_consul() as there, remote_datacenter(there.url) as remote:
         path = "/v1/health/service/web?index=20&wait=60s"
         one, two = (asyncio.create_task(get(remote, path)) for _ in range(2))
-        await until(lambda: there.waiting == 2)
+        await until_async(lambda: there.waiting == 2)
         one.cancel()
-        await until(lambda: there.waiting == 1)
+        await until_async(lambda: there.waiting == 1)
         remote.close()
         with pytest.raises(DatacenterUnreachableError, match="closed before"):
             await two

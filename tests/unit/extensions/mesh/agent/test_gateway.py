@@ -50,8 +50,8 @@ from kvstore.extensions.mesh.model import Kind
 from kvstore.model.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import free_ports
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
+from tests.support.ports import free_ports
 
 # ---- addresses ----------------------------------------------------------------------------------
 

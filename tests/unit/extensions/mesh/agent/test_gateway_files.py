@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.agent.envoy.access_log import AccessLog, resolve_lo
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 
 def put(directory: Path, issued: IssuedCertificate) -> None:

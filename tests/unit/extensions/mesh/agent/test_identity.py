@@ -24,11 +24,11 @@ from kvstore.extensions.mesh.services.authorities import Authorities, new_author
 from kvstore.extensions.mesh.services.issuing import issue
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb.registry_pb2 import GetInstancesRequest
-from tests.unit.store.node.on_loop import on_leaping_loop
+from tests.support.event_loops import on_loop
 
 HOUR = 3_600.0
 DAY = 24 * HOUR
-over_days = partial(on_leaping_loop, limit_s=30 * DAY)
+over_days = partial(on_loop, limit_s=30 * DAY)
 
 
 class FakeCluster:

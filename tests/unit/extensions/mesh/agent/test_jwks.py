@@ -29,10 +29,10 @@ from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.target_policy import TargetPolicy
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import on_loop
 from tests.support.issuers import Issuer
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
-from tests.unit.store.node.on_loop import on_loop
 
 PAGE = "/.well-known/openid-configuration"
 

@@ -13,7 +13,7 @@ from kvstore.extensions.mesh.agent.envoy.port_claims import Claims, HostPorts, p
 from kvstore.extensions.mesh.agent.transparent import port_firewall
 from kvstore.extensions.mesh.agent.transparent.port_firewall import PortFirewall
 from kvstore.extensions.mesh.agent.transparent.rules import host_rules
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 
 def test_locks_of_older_agents_are_private_on_loopback() -> None:

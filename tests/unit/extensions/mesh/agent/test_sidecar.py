@@ -45,9 +45,9 @@ from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, check_mesh
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority
-from tests.support.servers import free_ports
+from tests.support.event_loops import on_loop
+from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 # ---- upstreams ----------------------------------------------------------------------------------
 
@@ -379,7 +379,7 @@ def test_envoys_log_is_readable(caplog: pytest.LogCaptureFixture) -> None:
 # ---- health -------------------------------------------------------------------------------------
 
 
-@on_leaping_loop
+@on_loop
 async def test_slow_envoy_is_not_down() -> None:
     """Envoy is DOWN only if it has exited or stays unresponsive."""
     result: list[tuple[CheckStatus, str]] = []

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.agent.envoy.terminator import (
     reset_connections,
 )
 from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 SERVER = """
 import socket

@@ -13,9 +13,9 @@ from kvstore.extensions.mesh.agent.envoy.members import Members
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import LoginConfig
 from tests.support.apis import build_api
+from tests.support.event_loops import on_loop
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

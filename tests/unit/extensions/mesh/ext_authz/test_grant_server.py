@@ -14,7 +14,7 @@ from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import client_key, plan_key
 from kvstore.extensions.mesh.quotas.records import Client, encode_client
 from kvstore.store.statemachine import BatchFailure
-from tests.unit.store.node.on_loop import on_loop
+from tests.support.event_loops import on_loop
 
 CLIENTS = [f"c{number}" for number in range(20)]
 

@@ -22,6 +22,8 @@ from kvstore.model.names import (
 )
 from kvstore.pb import authorization_pb2, rpc_pb2
 from tests.support import token_kinds
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.mesh.ext_authz.cluster import (
     ANONYMOUS,
     CHECK,
@@ -30,8 +32,6 @@ from tests.unit.extensions.mesh.ext_authz.cluster import (
     decode_response,
     quota_cluster,
 )
-from tests.unit.store.node.nodes import until
-from tests.unit.store.node.on_loop import on_loop
 
 
 async def delay_grants(cluster: QuotaCluster, pause_s: float) -> Any:
@@ -247,7 +247,7 @@ async def test_leader_failover_and_loss_of_quorum(
         assert (await cluster.check(left, big)).status == 200
         await cluster.world.registries[last].node.stop()
         node = cluster.world.registries[left].node
-        await until(lambda: not node.leader_id)
+        await until_async(lambda: not node.leader_id)
         assert (await cluster.check(left, big)).status == 200
         cluster.services[left]._components.authorizer.accounts["bob"].allowance.calls = 0  # type: ignore[union-attr]
         for _ in range(2):
@@ -284,7 +284,7 @@ async def test_late_grant_is_returned(tmp_path: Path, monkeypatch: pytest.Monkey
         grant_server.handle = answer  # type: ignore[method-assign]
         windows = grant_server._ledger._accounts["alice"].values()
         assert any(each.granted for each in windows)
-        await until(lambda: not any(each.granted for each in windows))
+        await until_async(lambda: not any(each.granted for each in windows))
         await asyncio.sleep(0.2)  # the fail-fast period
         assert [(await cluster.check("a", key)).status for _ in range(4)] == [200, 200, 200, 429]
 

@@ -23,8 +23,8 @@ from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from tests.support.apis import build_api
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import on_loop
 from tests.unit.frontends.grpc.local_node import LocalNode
-from tests.unit.store.node.on_loop import on_loop
 
 HERE, THERE = "ipv4:127.0.0.1:5000", "ipv4:10.0.0.7:5000"
 DAY_S = 86_400.0

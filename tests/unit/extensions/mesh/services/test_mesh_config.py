@@ -14,13 +14,13 @@ from kvstore.model.names import (
     ServiceName,
 )
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.support.event_loops import on_loop
 from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-@on_leaping_loop
+@on_loop
 async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         registry = await cluster.follower()
@@ -54,7 +54,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         assert len((await source.snapshot()).policies.resources) == 4
 
 
-@on_leaping_loop
+@on_loop
 async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
@@ -65,7 +65,7 @@ async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None
         assert len(snapshot.problems) == count
 
 
-@on_leaping_loop
+@on_loop
 async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()

@@ -22,11 +22,11 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service
+from tests.support.event_loops import on_loop
 from tests.support.gateway_api import gateway, listener, path, route, rule
 from tests.support.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.on_loop import on_loop
 
 GATEWAY = client_of_node("shop/gateway/1", {"kvstore": gateway_metadata("0.0.0.0:8080")})
 TABLE = "edge|9000"

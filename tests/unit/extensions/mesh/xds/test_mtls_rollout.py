@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from itertools import groupby
-from typing import Any
 
 import pytest
 
@@ -17,24 +15,12 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
+from tests.support.event_loops import run_simulated
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
-from tests.unit.store.node.time_skipping_loop import LeapingLoop
 
 INBOUND = {"8080": {"listen": "10.0.0.5:8080", "to": "127.0.0.1:8080", "name": "http"}}
 TICK_S = 0.1
-
-
-class _VirtualLoop(LeapingLoop):
-    """Time passes only in timers, however long the code takes."""
-
-    def time(self) -> float:
-        return self.leaps.leapt_s
-
-
-def run(main: Coroutine[Any, Any, Any]) -> Any:
-    with asyncio.Runner(loop_factory=_VirtualLoop) as runner:
-        return runner.run(main)
 
 
 def policies(payment: str, cart: str = "PERMISSIVE") -> Policies:
@@ -69,7 +55,7 @@ def observe(*versions: Policies) -> list[tuple[str, float]]:
         assert await rollout.staged(versions[-1]) is versions[-1]
         return states
 
-    groups = groupby(enumerate(run(main())), key=lambda each: each[1])
+    groups = groupby(enumerate(run_simulated(main())), key=lambda each: each[1])
     return [(state, (next(ticks)[0] - 1) * TICK_S) for state, ticks in groups][1:]
 
 
@@ -127,4 +113,4 @@ def test_other_policies_are_not_held_back() -> None:
         assert transports(served) == "plain to both"
         assert served.authorization_policies == [denial]
 
-    run(main())
+    run_simulated(main())

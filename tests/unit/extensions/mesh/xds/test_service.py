@@ -20,10 +20,11 @@ from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds import service as service_module
 from kvstore.extensions.mesh.xds.delta import DeltaSession
 from kvstore.model.names import InstanceName, ServiceName
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.extensions.mesh.xds.client import Client, register, served
 from tests.unit.frontends.grpc.test_registry_users import Caller, two_services
-from tests.unit.store.node.nodes import put, until
-from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.nodes import put
 
 NODE = "shop/order/1"
 CALLS = {"payment": "127.0.0.1:8080"}
@@ -71,7 +72,7 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
             (proxy,) = fleet.proxies
             return proxy
 
-        await until(lambda: _refused(member))
+        await until_async(lambda: _refused(member))
         proxy = await about("payment")
         assert (proxy.name, proxy.agent, proxy.revision) == (NODE, "envoy", member.node.revision)
         (blamed,) = proxy.refused
@@ -145,13 +146,13 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
         await client.send("ClusterLoadAssignment", subset, node=NODE)
         assert await client.take("ClusterLoadAssignment") == [subset]
         name = ServiceName("shop", "payment")
-        await until(lambda: all(each.acked for each in followers(member)))
+        await until_async(lambda: all(each.acked for each in followers(member)))
         # The wait starts before the endpoints are rebuilt, as on a busy member.
         discovery = await member.discovery.discovery()
         with patch.object(discovery, "schedule"):
             drain = member.registry.service.drain(name, "1", "test", wait_s=10)
             waiting = asyncio.ensure_future(drain)
-            await until(lambda: member.registry.service.subscribers.is_waiting)
+            await until_async(lambda: member.registry.service.subscribers.is_waiting)
         discovery.schedule()
         done = (await waiting).acknowledged
         assert (done.complete, done.acknowledged) == (True, 1)
@@ -165,7 +166,7 @@ async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instan
         for number in range(instances):
             await register(member, "payment", number, address=f"10.1.{number // 99}.{number % 99}")
         client = await connected(member.channel)
-        await until(lambda: followers(member)[0].has_acked(0))
+        await until_async(lambda: followers(member)[0].has_acked(0))
         await register(member, "payment", 1_000, address="10.2.0.1")
         first = await client.receive()
         assert b"10.2.0.1" in first.resources[0].resource.value
@@ -198,14 +199,14 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
             await put(member.node, key, json.dumps(resource).encode())
             about = ServiceName("shop", "payment")
             kinds = {ResourceType.ENDPOINTS}
-            await until(
+            await until_async(
                 lambda: (
                     not any(it.reference.type in kinds for it in discovery.cache.dependents(about))
                 )
             )
             assert discovery.cache.build_count == made
             assert [each.has_acked(0) for each in followers(member)] == [False]
-        await until(lambda: [each.has_acked(0) for each in followers(member)] == [True])
+        await until_async(lambda: [each.has_acked(0) for each in followers(member)] == [True])
         client.cancel()
 
 
