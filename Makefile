@@ -1,4 +1,4 @@
-# `make run` starts a cluster, `make test` runs the tests, `make verify` runs checks, and `make fix` reformats.
+# `make run` starts a cluster, `make test` runs the quick tests, `make verify` runs checks, and `make fix` reformats.
 PY := .venv/bin/python
 DATA ?= ./data
 
@@ -7,7 +7,7 @@ SEED ?= 1
 PROFILE ?= long
 REPORT = $(PY) -m tests.sim.report $(COUNTS) --html $(COUNTS)/report.html
 
-.PHONY: help run docs docs-serve compiled wheel try-wheel release release-check test test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
+.PHONY: help run docs docs-serve compiled wheel try-wheel release release-check test test-integration test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -41,8 +41,11 @@ release-check: setup-dev ## Run or resume every check of a release (many hours);
 	@scripts/install-test-tools
 	$(PY) -m tests.release.gate $(if $(MINUTES),--minutes $(MINUTES)) $(STAGES)
 
-test: setup-dev ## Run the regular test suite (see `nightly` for the long campaigns)
-	@scripts/test
+test: setup-dev ## Run the quick tests of every suite; PAUSES=10 pauses tests and members about every 10 s
+	@TIER=quick scripts/test
+
+test-integration: setup-dev ## Run the other regular tests (see `nightly` for the long campaigns); accepts PAUSES
+	@TIER=integration scripts/test
 
 test-compiled: compiled ## Run the tests of the compiled modules against the compiled build (a few minutes)
 	@scripts/test-compiled

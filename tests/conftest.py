@@ -1,4 +1,4 @@
-"""Global test setup: selects the build and lets child processes receive SIGINT."""
+"""Global test setup: selects the build, and installs the runner and its plugins."""
 
 import gc
 import os
@@ -8,8 +8,11 @@ from contextlib import nullcontext
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
-from tests.support import builds, preloaded, side_by_side
+from tests.support import builds, nightly_seeds, preloaded, side_by_side
+
+pytest_plugins = ("tests.support.cpu_times", "tests.support.pauses")
 
 # Must run before any project module is imported.
 builds.choose(builds.chosen())
@@ -21,9 +24,18 @@ preloaded.install()
 # object graphs. Members and the CLI raise the threshold too.
 gc.set_threshold(50_000)
 
-# Example generation time is meaningless while other tests run in parallel.
-settings.register_profile("patient", suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
+# Elapsed time is meaningless while other tests run in parallel. Only nightly runs try new examples.
+settings.register_profile(
+    "repeatable",
+    suppress_health_check=[HealthCheck.too_slow],
+    deadline=None,
+    derandomize=not nightly_seeds.NIGHT,
+)
+settings.load_profile("repeatable")
+if not nightly_seeds.NIGHT:
+    # Hypothesis would take constants from all imported modules. That costs seconds in each worker,
+    # and a test would get other examples when it runs alone.
+    providers._get_local_constants = lambda: providers._local_constants
 
 # A shell's background job ignores SIGINT and its children inherit that, so commands under test
 # would miss the signal.
@@ -33,6 +45,11 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     side_by_side.add_option(parser)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.side_by_side and not config.option.collectonly:
+        preloaded.start()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -45,6 +62,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """Runs tests marked `fresh`, and the fixtures they set up, with new interpreters."""
     with preloaded.fresh() if item.get_closest_marker("fresh") else nullcontext():
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, object, object]:
+    """Repeats the timeout's signal, because an event loop swallows the exception of a callback."""
+    result = yield
+    signal.setitimer(signal.ITIMER_REAL, signal.getitimer(signal.ITIMER_REAL)[0], 10)
+    return result
 
 
 def _fail_if_skipped(report):

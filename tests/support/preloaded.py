@@ -12,20 +12,19 @@ import atexit
 import inspect
 import json
 import os
+import resource
 import shlex
 import socket
 import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from tests.support import preloader
-
-__all__ = ("fresh", "install", "install_copying", "shell_command")
 
 _COMMAND = [sys.executable, "-m", preloader.COMMAND]
 _STARTUP_VARIABLES = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
@@ -35,12 +34,20 @@ _Popen = subprocess.Popen
 _arguments = inspect.signature(_Popen._execute_child)  # type: ignore[attr-defined]
 _lock = threading.Lock()
 _enabled = True
+_waitpid = os.waitpid
+_connections: dict[int, socket.socket] = {}
+"""By PID, the connection on which the preloader will send a command's exit code."""
+_children: list[subprocess.Popen[Any]] = []
+"""The other processes that this process has started."""
+observers: list[Callable[[subprocess.Popen[Any]], None]] = []
+"""Called with every process that `subprocess` starts."""
 
 
 class _Preloader:
     """The preloader process and its socket."""
 
     def __init__(self) -> None:
+        self.is_used = False
         self.variables = _read_at_start(os.environ)
         self.path = f"{tempfile.mkdtemp(prefix='kvstore-preloaded-')}/socket"
         with socket.socket(socket.AF_UNIX) as calls:
@@ -59,19 +66,31 @@ class _Preloader:
         return _read_at_start(variables) == self.variables
 
     def spawn(self, request: dict[str, Any], streams: list[int]) -> int:
-        """Starts the command as a child of this process and returns its PID."""
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(self.path)
-            message = json.dumps(request).encode() + b"\n"
-            sent = socket.send_fds(connection, [message], streams)
-            if sent < len(message):  # after a full send, the preloader may have closed
-                connection.sendall(message[sent:])
-            return int(connection.recv(20))
+        """Starts the command and returns its PID."""
+        self.is_used = True
+        connection = self._send(request, streams)
+        pid = int(connection.recv(preloader.REPLY_BYTES))
+        _connections[pid] = connection
+        return pid
+
+    def cpu_s(self) -> float:
+        """Returns the CPU time of the commands that this process has requested."""
+        if not self.is_used:
+            return 0.0
+        with self._send({"owner": os.getpid()}, []) as connection:
+            return float(connection.recv(100))
+
+    def _send(self, request: dict[str, Any], streams: list[int]) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(self.path)
+        message = json.dumps(request).encode() + b"\n"
+        sent = socket.send_fds(connection, [message], streams)
+        if sent < len(message):  # after a full send, the preloader may have closed
+            connection.sendall(message[sent:])
+        return connection
 
     def _end(self) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        self._process.wait()
+        self._process.communicate(b"\n")
 
 
 class _SelfForker:
@@ -94,7 +113,20 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
         call = _arguments.bind(self, *arguments).arguments
         if not _can_preload(call):
             super()._execute_child(*arguments)  # type: ignore[misc]
-            return
+            _children.append(self)
+        else:
+            self._spawn(call)
+        for observer in observers:
+            observer(self)
+
+    def _internal_poll(self, *arguments: Any, **options: Any) -> int | None:
+        if self.pid not in _connections:
+            return super()._internal_poll(*arguments, **options)  # type: ignore[misc]
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def _spawn(self, call: Mapping[str, Any]) -> None:
         streams = [
             stream if stream != -1 else number
             for number, stream in enumerate((call["p2cread"], call["c2pwrite"], call["errwrite"]))
@@ -104,7 +136,7 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
             "environment": dict(os.environ if call["env"] is None else call["env"]),
             "directory": os.path.abspath(call["cwd"] or "."),
             "session": call["start_new_session"],
-            "adopt": True,
+            "owner": os.getpid(),
         }
         try:
             self.pid = _started().spawn(request, streams)
@@ -117,6 +149,35 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
 def install() -> None:
     """Makes `subprocess` use the preloader."""
     subprocess.Popen = _Preloaded  # type: ignore[misc]
+    os.waitpid = _wait_for_command
+
+
+def start() -> None:
+    """Starts the preloader now, so that all forks of this process share it."""
+    _started()
+
+
+def children_cpu_s() -> float:
+    """Returns the CPU time of all processes that this one has started, running or not."""
+    _children[:] = [each for each in _children if each.returncode is None]
+    running_s = sum(preloader.process_cpu_s(each.pid) for each in _children)
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    preloaded_s = _preloader.cpu_s() if isinstance(_preloader, _Preloader) else 0.0
+    return running_s + usage.ru_utime + usage.ru_stime + preloaded_s
+
+
+def _wait_for_command(pid: int, options: int) -> tuple[int, int]:
+    """Replaces `os.waitpid`, to which a preloaded command is not a child."""
+    connection = _connections.get(pid)
+    if connection is None:
+        return _waitpid(pid, options)
+    try:
+        flags = socket.MSG_DONTWAIT if options & os.WNOHANG else 0
+        code = int(connection.recv(preloader.REPLY_BYTES, flags))
+    except BlockingIOError:
+        return 0, 0
+    _connections.pop(pid).close()
+    return pid, code << 8 if code >= 0 else -code
 
 
 def install_copying() -> None:
@@ -144,8 +205,9 @@ def shell_command() -> str:
     """
     started = _started()
     assert isinstance(started, _Preloader)
+    started.is_used = True
     program = Path(__file__).with_name("preloaded_command.py")
-    words = [sys.executable, "-I", "-S", str(program), started.path]
+    words = [sys.executable, "-I", "-S", str(program), started.path, str(os.getpid())]
     _Popen([*words, "version"], stdout=subprocess.DEVNULL).wait()
     return shlex.join(words)
 
@@ -166,8 +228,6 @@ def _can_preload(call: Mapping[str, Any]) -> bool:
     """Returns whether this is a `kvstore` command with no options that need a new process."""
     args = call["args"]
     if not _enabled or not isinstance(args, list | tuple) or list(args[:3]) != _COMMAND:
-        return False
-    if not preloader.SUPPORTED:
         return False
     unusual = ("preexec_fn", "pass_fds", "shell", "executable")
     owners = ("uid", "gid", "gids", "umask", "process_group")

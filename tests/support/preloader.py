@@ -3,8 +3,8 @@
 `tests.support.preloaded` starts it and sends the requests. For each request it forks, and the child
 runs the command with the caller's arguments, environment, directory and streams.
 
-A fork costs 10 ms, so there is no intermediate process: on Linux, the command becomes a direct
-child of the process that started the preloader.
+One preloader serves all workers of a test run. It replies with the command's PID, and later with
+its exit code. The PID stays valid until the client disconnects, which kills a running command.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import importlib
 import json
 import os
 import pkgutil
-import platform
 import runpy
 import select
 import shutil
@@ -25,7 +24,9 @@ import socket
 import sys
 import threading
 import traceback
+from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 COMMAND = "kvstore.cli.main"
@@ -43,12 +44,9 @@ MODULES = (
     "kvstore.store.storage.check",
 )
 REQUEST_BYTES_MAX = 1 << 20
-
-_CLONE = {"x86_64": 56, "aarch64": 220}
-"""The number of the `clone` system call by architecture."""
-_CLONE_CHILD_CLEARTID, _CLONE_CHILD_SETTID, _CLONE_PARENT = 0x200000, 0x1000000, 0x8000
-_PR_GET_TID_ADDRESS = 40
-SUPPORTED = sys.platform == "linux" and platform.machine() in _CLONE
+REPLY_BYTES = 10
+_PIDFD_OPEN = 434
+"""The number of the system call, which conda's `os` module lacks."""
 
 
 def preload() -> None:
@@ -76,7 +74,7 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
         os.setsid()
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
-    os.closerange(3, 256)
+    os.closerange(3, 1024)
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])
@@ -109,91 +107,103 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
     os._exit(code & 0xFF if isinstance(code, int) else int(code is not None))
 
 
-def fork_a_sibling() -> int:
-    """Like `os.fork`, but the new process is a child of this process's parent."""
-    libc, python = ctypes.PyDLL(None, use_errno=True), ctypes.pythonapi
-    own = ctypes.c_void_p()
-    """The address at which libc caches the thread ID, which must be updated in the child."""
-    libc.prctl(_PR_GET_TID_ADDRESS, ctypes.byref(own), 0, 0, 0)
-    flags = _CLONE_PARENT | signal.SIGCHLD
-    if own.value:
-        flags |= _CLONE_CHILD_SETTID | _CLONE_CHILD_CLEARTID
-    nothing = ctypes.c_void_p()
-    last = (own, nothing) if platform.machine() == "x86_64" else (nothing, own)
-    python.PyOS_BeforeFork()
-    number = ctypes.c_long(_CLONE[platform.machine()])
-    pid: int = libc.syscall(number, ctypes.c_ulong(flags), nothing, nothing, *last)
-    if pid == 0:
-        python.PyOS_AfterFork_Child()
-        return 0
-    python.PyOS_AfterFork_Parent()
-    if pid < 0:
-        raise OSError(ctypes.get_errno(), "clone")
-    return pid
+def process_cpu_s(pid: int) -> float:
+    """Returns the CPU time of a process and of the children that it has waited for."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except OSError:
+        return 0.0
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
-def handle_request(connection: socket.socket) -> int | None:
-    """Starts the requested command and replies with its PID.
+@dataclass
+class Command:
+    """A command whose client is still connected."""
 
-    Returns the PID if the client cannot adopt the process and waits for its exit code instead.
-    """
-    message, streams, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
-    while not message.endswith(b"\n"):
-        more = connection.recv(REQUEST_BYTES_MAX)
-        if not more:
-            raise ConnectionError("the client disconnected")
-        message += more
-    request = json.loads(message)
-    pid = fork_a_sibling() if request["adopt"] else os.fork()
-    if pid == 0:
-        become(request, streams)
-    for stream in streams:
-        os.close(stream)
-    with suppress(ConnectionError):  # the client may have been killed
-        connection.sendall(b"%d" % pid)
-    return None if request["adopt"] else pid
+    pid: int
+    owner: int
+    """The PID of the test process that is charged for the command's CPU time."""
+    pidfd: int | None
+    """None once the client has been sent the exit code."""
 
 
-def send_exit_code(connection: socket.socket, pid: int) -> None:
-    """Sends the command's exit code to the waiting client."""
-    _, status = os.waitpid(pid, 0)
-    with connection, suppress(ConnectionError):
-        connection.sendall(b" %d" % os.waitstatus_to_exitcode(status))
+class Server:
+    """Starts commands and reports their exit codes and CPU time."""
+
+    def __init__(self, listener: socket.socket) -> None:
+        self._listener = listener
+        self._commands: dict[socket.socket, Command] = {}
+        self._exited_cpu_s: Counter[int] = Counter()
+
+    def serve(self) -> None:
+        """Serves requests until stdin becomes readable, and then kills the remaining commands."""
+        while True:
+            pidfds = [each.pidfd for each in self._commands.values() if each.pidfd is not None]
+            ready, _, _ = select.select([self._listener, 0, *pidfds, *self._commands], [], [])
+            for connection, command in list(self._commands.items()):
+                if connection in ready or 0 in ready:
+                    self._remove(connection)
+                elif command.pidfd in ready:
+                    self._send_exit_code(connection, command)
+            if 0 in ready:
+                return
+            if self._listener in ready:
+                connection, _ = self._listener.accept()
+                with suppress(ConnectionError):  # the client may have been killed
+                    self._handle_request(connection)
+                if connection not in self._commands:
+                    connection.close()
+
+    def _handle_request(self, connection: socket.socket) -> None:
+        message, streams, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
+        while not message.endswith(b"\n"):
+            more = connection.recv(REQUEST_BYTES_MAX)
+            if not more:
+                raise ConnectionError("the client disconnected")
+            message += more
+        request = json.loads(message)
+        owner = request["owner"]
+        if "arguments" not in request:
+            pids = [each.pid for each in self._commands.values() if each.owner == owner]
+            connection.sendall(b"%f" % (self._exited_cpu_s[owner] + sum(map(process_cpu_s, pids))))
+            return
+        pid = os.fork() or become(request, streams)
+        for stream in streams:
+            os.close(stream)
+        pidfd = ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)
+        self._commands[connection] = Command(pid, owner, pidfd)
+        connection.sendall(b"%*d" % (REPLY_BYTES, pid))
+
+    def _send_exit_code(self, connection: socket.socket, command: Command) -> None:
+        assert command.pidfd is not None
+        os.close(command.pidfd)
+        command.pidfd = None
+        result = os.waitid(os.P_PID, command.pid, os.WEXITED | os.WNOWAIT)
+        code = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
+        with suppress(ConnectionError):
+            connection.sendall(b"%*d" % (REPLY_BYTES, code))
+
+    def _remove(self, connection: socket.socket) -> None:
+        command = self._commands.pop(connection)
+        connection.close()
+        if command.pidfd is not None:
+            os.close(command.pidfd)
+            os.kill(command.pid, signal.SIGKILL)
+        _, _, usage = os.wait4(command.pid, 0)
+        self._exited_cpu_s[command.owner] += usage.ru_utime + usage.ru_stime
 
 
 def main() -> None:
-    """Serves the inherited socket until stdin is closed, then removes the socket's directory."""
-    calls = socket.socket(fileno=int(sys.argv[1]))
-    preload()
+    """Serves the inherited socket, and then removes the socket's directory."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    waiting: dict[int, tuple[socket.socket, int]] = {}
-    """The waiting client and the PID of each command, by pidfd."""
-    while True:
-        callers = [connection for connection, _ in waiting.values()]
-        ready, _, _ = select.select([calls, 0, *waiting, *callers], [], [])
-        for ended, (connection, pid) in list(waiting.items()):
-            if connection in ready:  # the client disconnected
-                os.kill(pid, signal.SIGKILL)
-            if connection in ready or ended in ready:
-                del waiting[ended]
-                os.close(ended)
-                send_exit_code(connection, pid)
-        if 0 in ready:
-            shutil.rmtree(os.path.dirname(calls.getsockname()), ignore_errors=True)
-            for _, pid in waiting.values():
-                os.kill(pid, signal.SIGKILL)
-            return
-        if calls in ready:
-            connection, _ = calls.accept()
-            pid_to_wait_for = None
-            with suppress(ConnectionError):
-                pid_to_wait_for = handle_request(connection)
-            if pid_to_wait_for is None:
-                connection.close()
-            else:
-                pidfd = ctypes.CDLL(None).syscall(434, pid_to_wait_for, 0)  # not in conda's `os`
-                waiting[pidfd] = connection, pid_to_wait_for
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    try:
+        preload()
+        Server(listener).serve()
+    finally:
+        shutil.rmtree(os.path.dirname(listener.getsockname()), ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@ preloading."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import preloaded
+from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until
 
 COMMAND = [sys.executable, "-m", "kvstore.cli.main"]
@@ -57,6 +59,14 @@ def test_preloaded_child_is_terminated_by_signals() -> None:
     assert b"tests.support.preloader" in command_line(process)
     process.terminate()
     assert process.wait(20) == -signal.SIGTERM
+
+
+@in_real_time("starts a process")
+async def test_asyncio_receives_the_exit_code_and_cpu_time_is_counted() -> None:
+    before_s = preloaded.children_cpu_s()
+    process = await asyncio.create_subprocess_exec(*COMMAND, "snapshot", "status", "gone")
+    assert await process.wait() == 6
+    assert preloaded.children_cpu_s() > before_s
 
 
 def run_cli(*words: str, directory: Path, **variables: str) -> tuple[int, str]:

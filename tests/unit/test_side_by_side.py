@@ -1,4 +1,4 @@
-"""Tests that the parallel test runner reports failures and crashes of its worker processes."""
+"""Tests the parallel test runner and its plugins, by running pytest on small files."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ import pytest
 from tests.support.builds import ROOT
 
 CONFTEST = """
-from tests.support import side_by_side
+from tests.support import preloaded, side_by_side
 
+preloaded.install()
+pytest_plugins = ("tests.support.cpu_times", "tests.support.pauses")
 pytest_addoption = side_by_side.add_option
 pytest_runtestloop = side_by_side.run
 """
@@ -23,19 +25,19 @@ LOST = "import os\ndef test_lost(): os._exit(0)\ndef test_behind(): ...\n"
 
 
 def run(directory: Path, *options: str, **files: str) -> tuple[int, str]:
-    """Runs pytest on the files and returns its exit code and last output line."""
+    """Runs pytest on the files and returns its exit code and output."""
     for name, text in {"conftest": CONFTEST, **files}.items():
         (directory / f"{name}.py").write_text(text)
     words = ("-m", "pytest", "--side-by-side=2", "-p", "no:cacheprovider", "--rootdir", ".", ".")
     done = subprocess.run(
         [sys.executable, *words, *options],
         cwd=directory,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         check=False,
     )
-    return done.returncode, done.stdout.strip().split("\n")[-1]
+    return done.returncode, done.stdout + done.stderr
 
 
 def test_passes_and_failures_are_counted(tmp_path: Path) -> None:
@@ -50,6 +52,105 @@ def test_worker_exit_fails_its_remaining_tests(tmp_path: Path) -> None:
     assert (code, "2 failed, 1 passed" in summary) == (1, True), summary
 
 
-def test_a_shared_temporary_directory_is_rejected(tmp_path: Path) -> None:
-    code, _ = run(tmp_path, "--basetemp=shared", test_a=GOOD)
-    assert code == pytest.ExitCode.USAGE_ERROR
+LEAK = """
+import sys, threading
+
+def test_leak():
+    assert (threading.active_count(), hasattr(sys, "leaked")) == (1, False)
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    sys.leaked = True
+"""
+PORTS = """
+from pathlib import Path
+from tests.support.ports import free_ports
+from tests.support.time_limits import until
+
+def test_ports():
+    Path(f"{__name__}.ports").write_text(" ".join(map(str, free_ports(120))))
+    until(lambda: len(list(Path().glob("*.ports"))) == 2)
+"""
+
+
+def test_no_thread_or_state_reaches_a_later_file(tmp_path: Path) -> None:
+    code, output = run(tmp_path, "--side-by-side=1", test_a=LEAK, test_b=LEAK)
+    assert (code, "2 passed" in output) == (0, True), output
+
+
+def test_files_that_run_together_get_different_ports(tmp_path: Path) -> None:
+    code, output = run(tmp_path, test_a=PORTS, test_b=PORTS)
+    assert code == 0, output
+    ports = {port for file in tmp_path.glob("*.ports") for port in file.read_text().split()}
+    assert len(ports) == 240
+
+
+CPU = """
+import subprocess, sys, time, pytest
+from tests.support import cpu_times
+
+cpu_times.BUDGETS_S["quick"] = 0.1
+BUSY = "import time\\nwhile time.process_time() < 0.15: pass\\nprint(flush=True); input()"
+
+@pytest.fixture(scope="module")
+def server():
+    with subprocess.Popen([sys.executable, "-c", BUSY], stdin=-1, stdout=-1) as process:
+        yield process
+        process.kill()
+
+def test_running_child(server): server.stdout.readline()
+def test_idle(server): time.sleep(0.15)
+def test_exited_child(): subprocess.run([sys.executable, "-c", BUSY], input=b"\\n")
+"""
+
+
+def test_cpu_time_includes_children_and_fails_nothing(tmp_path: Path) -> None:
+    code, output = run(tmp_path, "--cpu-times=times.tsv", test_a=CPU)
+    assert code == 0, output
+    rows = [line.split("\t") for line in (tmp_path / "times.tsv").read_text().splitlines()]
+    cpu_s = {name.partition("::")[2]: float(seconds) for seconds, _, name in rows}
+    assert cpu_s["test_idle"] < 0.1 < min(cpu_s["test_running_child"], cpu_s["test_exited_child"])
+    assert "exceeds the quick tier's budget of 0.1 s: test_a.py::test_exited_child" in output
+    assert "test_idle" not in output
+
+
+PAUSES = """
+import signal, subprocess, sys, time, pytest
+from pathlib import Path
+from tests.support import pauses
+from tests.support.time_limits import until
+
+pauses.PAUSE_S_MAX = 0.02
+continued = []
+
+def is_stopped(process):
+    return ") T " in Path(f"/proc/{process.pid}/stat").read_text()
+
+def test_worker_is_paused():
+    signal.signal(signal.SIGCONT, lambda *_: continued.append(True))
+    until(lambda: continued)
+
+@pytest.mark.no_pauses("tests the marker")
+def test_exempt():
+    continued.clear()
+    time.sleep(0.2)
+    assert not continued
+
+def test_member_is_paused_until_the_test_stops_it():
+    with subprocess.Popen([sys.executable, "-c", "input()", "serve"], stdin=-1) as member:
+        try:
+            until(lambda: is_stopped(member))
+            member.send_signal(signal.SIGSTOP)
+            time.sleep(0.2)
+            assert is_stopped(member)
+        finally:
+            member.kill()
+"""
+
+
+def test_pauses_reach_workers_and_members_but_no_exempt_test(tmp_path: Path) -> None:
+    code, output = run(tmp_path, "--pauses=0.01", test_a=PAUSES)
+    assert (code, "3 passed" in output) == (0, True), output
+
+
+def test_an_exemption_needs_a_reason(tmp_path: Path) -> None:
+    code, output = run(tmp_path, test_a=f"import pytest\n@pytest.mark.no_pauses\n{GOOD}")
+    assert (code, "no_pauses lacks a reason" in output) == (pytest.ExitCode.USAGE_ERROR, True)
