@@ -130,6 +130,11 @@ def test_the_chart_has_the_version_of_the_package():
     )
 
 
+def test_the_changelog_starts_with_the_version_of_the_package():
+    versions = re.findall(r"(?m)^## (\S+)", (ROOT / "CHANGELOG.md").read_text())
+    assert versions[0] == kvstore.__version__
+
+
 def test_long_description_has_no_relative_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     text = load("setup.py").long_description()
