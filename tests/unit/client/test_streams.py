@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import socket
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,6 +12,7 @@ import grpc
 import pytest
 
 from kvstore.client.threads import Stream, StreamClosedError
+from tests.support.time_limits import until
 
 
 class FakeCall(grpc.RpcError):
@@ -19,7 +21,6 @@ class FakeCall(grpc.RpcError):
     def __init__(self, *messages: str) -> None:
         self.messages = list(messages)
         self.canceled = 0
-        self.callbacks: list[Callable[[Any], None]] = []
 
     def __next__(self) -> str:
         if not self.messages:
@@ -36,7 +37,7 @@ class FakeCall(grpc.RpcError):
         self.canceled += 1
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        self.callbacks.append(callback)
+        """Does not retain the callback, like a call that has finished."""
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +80,24 @@ def test_cancel_releases_the_call() -> None:
 
 
 def test_stream_registers_callback_that_keeps_call_alive() -> None:
-    call = FakeCall()
-    Stream(call)
-    (callback,) = call.callbacks
-    callback(call)
+    """Uses a real call, because what references the callbacks is up to grpcio."""
+    # The server never responds, so the call stays active.
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        grpc.insecure_channel(
+            f"127.0.0.1:{server.getsockname()[1]}", [("grpc.enable_http_proxy", 0)]
+        ) as channel,
+    ):
+        call = channel.unary_stream("/test/Stream")(b"", wait_for_ready=True)
+        alive = weakref.ref(call)
+        Stream(call)
+        del call
+        gc.collect()
+        assert alive() is not None
+        assert alive().is_active()
+
+    def released() -> bool:
+        gc.collect()
+        return alive() is None
+
+    until(released)
