@@ -1,8 +1,13 @@
 # The image of a kvstore member. The multi-stage build keeps compilers and caches out of it.
 FROM python:3.11-slim AS build
+# 1 for the compiled build, as in releases, or 0 for pure Python, which is the default of docker-compose.yml.
+ARG KVSTORE_COMPILE=1
 # python3-dev is needed for base images that use Debian's Python.
-RUN apt-get update -q \
- && apt-get install -y -q --no-install-recommends gcc libc6-dev python3-dev
+RUN case "$KVSTORE_COMPILE" in \
+      0) ;; \
+      1) apt-get update -q && apt-get install -y -q --no-install-recommends gcc libc6-dev python3-dev ;; \
+      *) echo "invalid KVSTORE_COMPILE=$KVSTORE_COMPILE: use 0 for pure Python or 1 to compile" >&2; exit 1 ;; \
+    esac
 WORKDIR /src
 COPY requirements-run.lock ./
 RUN python3 -m venv /opt/kvstore \
@@ -11,8 +16,15 @@ COPY pyproject.toml setup.py requirements-build.lock README.md LICENSE ./
 COPY scripts/build_backend.py scripts/
 COPY raft raft
 COPY kvstore kvstore
-RUN KVSTORE_COMPILE=1 /opt/kvstore/bin/pip install --no-cache-dir -q --no-deps . \
- && /opt/kvstore/bin/kvstore --version | tee /dev/stderr | grep -q '^Build: compiled$' \
+RUN build=source \
+ && if [ "$KVSTORE_COMPILE" = 1 ]; then \
+      build=compiled; \
+      echo "Compiling kvstore, which takes about seven minutes on a slow two-core host."; \
+      echo "The compiled build handles 20 to 40% more key-value requests and registrations."; \
+      echo "To skip this, use --build-arg KVSTORE_COMPILE=0, or unset that variable for Compose."; \
+    fi \
+ && /opt/kvstore/bin/pip install --no-cache-dir -q --no-deps . \
+ && /opt/kvstore/bin/kvstore --version | tee /dev/stderr | grep -q "^Build: $build" \
  && /opt/kvstore/bin/pip uninstall -q -y setuptools pip
 
 FROM python:3.11-slim

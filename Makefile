@@ -22,10 +22,10 @@ run: setup ## Start a three-member cluster on loopback, with data in ./data
 	@if scripts/compile --check; then export PYTHONPATH="$(CURDIR)/build/compiled" PYTHONSAFEPATH=1; fi; \
 	  exec .venv/bin/kvstore local --nodes 3 --data $(DATA)
 
-compiled: setup-dev ## Compile the hot-path modules into build/compiled, which `make run` uses while it is up to date
+compiled: setup-dev ## Optional: compile the hot paths for `make run` (7 minutes on a slow host; 20 to 40% more key-value requests)
 	@scripts/compile
 
-wheel: setup-dev ## Build the compiled wheel for this platform and Python, and its SBOM, in dist
+wheel: setup-dev ## Build the compiled wheel for this platform and Python, and its SBOM, in dist (7 minutes on a slow host)
 	@scripts/compile --wheel
 	@PYTHONWARNINGS=ignore .venv/bin/cyclonedx-py requirements requirements-run.lock --pyproject pyproject.toml --output-reproducible \
 	  -o dist/kvstore.cdx.json
@@ -77,7 +77,7 @@ fix: setup-dev ## Reformat the code and apply automatic lint fixes
 	$(PY) -m ruff check --fix setup.py scripts packaging/client raft kvstore tests protos benchmarks examples
 	$(PY) -m ruff format setup.py scripts packaging/client raft kvstore tests protos benchmarks examples
 
-bench: compiled ## Compare with Consul, CoreDNS and etcd (25 minutes); for chosen etcd loads: make bench BENCH="--only put --nodes 3"
+bench: compiled ## Compare with Consul, CoreDNS and etcd (25 minutes, after `make compiled`); for chosen etcd loads: make bench BENCH="--only put --nodes 3"
 	$(PY) -m $(if $(BENCH),benchmarks $(BENCH),benchmarks.comparison)
 
 docs: setup ## Build the documentation site in build/site; fail on any warning

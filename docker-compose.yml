@@ -1,5 +1,7 @@
 # A three-member cluster on one host. Run `docker compose up --build`, then
 #   kvstore --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 put greeting hello
+# The image is pure Python. `KVSTORE_COMPILE=1 docker compose up --build` uses the compiled build instead, which handles
+# 20 to 40% more key-value requests and registrations, but takes about seven minutes to compile on a slow two-core host.
 # Client ports are published on the loopback address only; data lives in named volumes.
 # `docker compose --profile demo up --build` adds a service in three languages and a client that calls it
 # (examples/demo). Then, in another terminal:
@@ -9,9 +11,12 @@
 # at http://127.0.0.1:9090/alerts.
 
 x-member: &member
-  image: kvstore
+  # Each build has its own tag, so that changing the variable never starts the other build's image.
+  image: &image kvstore:compile-${KVSTORE_COMPILE:-0}
   build:
     context: .
+    args:
+      KVSTORE_COMPILE: ${KVSTORE_COMPILE:-0}
     network: host
   restart: unless-stopped
   networks: [cluster]
@@ -19,7 +24,7 @@ x-member: &member
 
 # A demo application. Its agent registers it, and deregisters it before stopping it.
 x-greeting: &greeting
-  image: kvstore
+  image: *image
   profiles: [demo]
   networks: [cluster]
   volumes: ["./examples/demo:/demo:ro"]

@@ -6,7 +6,7 @@
 name: kvstore-containers
 
 x-kvstore: &kvstore
-  image: kvstore
+  image: kvstore:compile-${KVSTORE_COMPILE:-0}
   tmpfs: [/var/lib/kvstore]     # so that no volume is left behind
 
 services:

@@ -11,6 +11,7 @@ import platform
 import re
 import shlex
 import shutil
+import signal
 import sys
 import sysconfig
 import tarfile
@@ -43,11 +44,19 @@ ARCHITECTURES = ("x86_64", "aarch64", "arm64")
 """The architectures for which mypyc's packages have Linux and macOS wheels."""
 NEWEST_PYTHON = (3, 14)
 """The newest Python version for which they have wheels."""
+NOTICE = """
+Compiling kvstore, which takes about seven minutes on a slow two-core host.
+The compiled build handles 20 to 40% more key-value requests and registrations.
+To skip this, press Ctrl-C and run the command again with KVSTORE_COMPILE=0.
+"""
 
 
 def why_plain() -> str:
     """Returns why compilation is not possible, or an empty string if it is."""
-    if os.environ.get("KVSTORE_COMPILE") == "0":
+    requested = os.environ.get("KVSTORE_COMPILE", "")
+    if requested not in ("", "0", "1"):
+        sys.exit(f"invalid KVSTORE_COMPILE={requested}: use 0 for pure Python or 1 to compile")
+    if requested == "0":
         return "built with KVSTORE_COMPILE=0"
     if (
         platform.python_implementation() != "CPython"
@@ -85,12 +94,28 @@ def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
     return re.findall(r"^[\w-]+==[\d.]+", PINS.read_text(), re.MULTILINE)
 
 
+def show_notice() -> None:
+    """Prints `NOTICE` on the terminal if there is one, because installers hide a build's output."""
+    try:
+        with open("/dev/tty", "r+b", buffering=0) as terminal:
+            terminal.write(NOTICE.encode())
+    except OSError:
+        sys.stderr.write(NOTICE)
+
+
 def build_wheel(
     wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
 ) -> str:
     """Builds a compiled wheel, falling back to a pure Python wheel that records the reason."""
     reason = why_plain()
     if not reason:
+        # Exit immediately on Ctrl-C. After a KeyboardInterrupt, the threads would compile the
+        # remaining files, and setuptools would report an error that causes the fallback below.
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+        # The scripts that set the variable print their own notice.
+        if not os.environ.get("KVSTORE_COMPILE"):
+            show_notice()
         os.environ["KVSTORE_COMPILE"] = "1"  # for setup.py
         try:
             return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)

@@ -30,6 +30,7 @@ server.serve_forever()
 """
 ALL = Selection(health=Health.ALL)
 ROOT = Path(__file__).resolve().parents[2]
+CLUSTER = ("compose", "--project-name=kvstore-test", f"--file={ROOT / 'docker-compose.yml'}")
 SIDECARS = ("compose", "--file", str(ROOT / "examples" / "sidecars.yml"))
 
 
@@ -99,23 +100,31 @@ def test_container_lifecycle(client: Client, container: str) -> None:
     assert removal_reasons()[2:] == [signalled, f"container {name} exited with code 3"]
 
 
+def test_compose_rejects_an_invalid_build_variable(monkeypatch):
+    monkeypatch.setenv("KVSTORE_COMPILE", "yes")
+    done = subprocess.run(["docker", *CLUSTER, "build", "n1"], capture_output=True, text=True)
+    assert done.returncode != 0
+    assert "invalid KVSTORE_COMPILE=yes" in done.stdout + done.stderr
+
+
 @pytest.mark.timeout(1800)
-def test_the_compose_cluster_keeps_its_data() -> None:
-    compose = ("compose", "--project-name=kvstore-test", f"--file={ROOT / 'docker-compose.yml'}")
+def test_the_compose_cluster_keeps_its_data(monkeypatch) -> None:
+    monkeypatch.delenv("KVSTORE_COMPILE", raising=False)
     endpoints = [f"127.0.0.1:{port}" for port in (2379, 22379, 32379)]
-    docker(*compose, "build", "n1", timeout_s=1500)
+    docker(*CLUSTER, "build", "n1", timeout_s=1500)
     try:
-        docker(*compose, "up", "--wait")
+        docker(*CLUSTER, "up", "--wait")
+        assert "Build: source" in docker(*CLUSTER, "exec", "-T", "n1", "kvstore", "--version")
         with Client(endpoints[0]) as client:
             client.put("greeting", "hello")
-        docker(*compose, "kill")
-        docker(*compose, "down")
-        docker(*compose, "up", "--wait")
+        docker(*CLUSTER, "kill")
+        docker(*CLUSTER, "down")
+        docker(*CLUSTER, "up", "--wait")
         for each in endpoints:
             with Client(each) as client:
                 assert client.get("greeting").value == b"hello"
     finally:
-        docker(*compose, "down", "--volumes")
+        docker(*CLUSTER, "down", "--volumes")
 
 
 @pytest.fixture

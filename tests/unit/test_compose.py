@@ -35,6 +35,39 @@ def test_members_start_by_default_and_the_demo_needs_a_profile() -> None:
     assert len([name for name in DEMO if name.startswith("greeting-")]) == 3
 
 
+def test_the_variable_selects_the_build_and_the_image_and_defaults_to_pure_python():
+    choice = "${KVSTORE_COMPILE:-0}"
+    image = f"kvstore:compile-{choice}"
+    assert {SERVICES[name]["image"] for name in (*MEMBERS, *DEMO)} == {image}
+    for name in MEMBERS:
+        assert SERVICES[name]["build"]["args"] == {"KVSTORE_COMPILE": choice}
+    containers, sidecars = (
+        yaml.safe_load((ROOT / "examples" / name).read_text())["services"]
+        for name in ("containers.yml", "sidecars.yml")
+    )
+    assert {each["image"] for each in containers.values()} == {image}
+    assert sidecars["registry"]["build"]["dockerfile_inline"].startswith(f"FROM {image}\n")
+    assert sidecars["registry"]["image"].endswith(choice)
+
+
+@pytest.mark.parametrize(
+    ("value", "status", "installs_compiler"),
+    [("0", 0, False), ("1", 0, True), ("yes", 1, False), ("", 1, False)],
+)
+def test_only_the_compiled_image_installs_a_compiler(tmp_path, value, status, installs_compiler):
+    """Runs the Dockerfile's first command with an `apt-get` that prints its arguments."""
+    dockerfile = (ROOT / "Dockerfile").read_text().replace("\\\n", "")
+    assert "\nARG KVSTORE_COMPILE=1\n" in dockerfile
+    first, *others = re.findall(r"(?m)^RUN (.*)", dockerfile)
+    assert not [command for command in others if "apt-get" in command]
+    (tmp_path / "apt-get").write_text('#!/bin/sh\necho "$@"\n')
+    (tmp_path / "apt-get").chmod(0o755)
+    variables = {"PATH": str(tmp_path), "KVSTORE_COMPILE": value}
+    done = subprocess.run(["/bin/sh", "-c", first], env=variables, capture_output=True, text=True)
+    assert (done.returncode, "gcc" in done.stdout) == (status, installs_compiler)
+    assert (f"invalid KVSTORE_COMPILE={value}:" in done.stderr) == bool(status)
+
+
 @pytest.mark.parametrize("name", MEMBERS)
 def test_member_flags_exist(name: str) -> None:
     known = {flag.name for flag in FLAGS}

@@ -87,6 +87,7 @@ FOREIGN_FLAGS = {
     "--acls",
     *("--cascade", "--create-namespace", "--from-env-file"),
     *("--http1", "--http2-prior-knowledge"),
+    "--build-arg",  # Docker
     *("--build", "--dns", "--dns-search", "--from-file", "--profile", "--unix-socket"),
     *("--init-groups", "--pdeathsig", "--regid", "--reuid"),
     *("--app-dir", "--chdir", "--graceful-timeout", "--lifespan", "--preload", "--workers"),

@@ -79,6 +79,15 @@ def test_pure_python_build_reports_the_reason(
     assert re.search(r"^Build: \w+ \(no C compiler was found\)$", version_text(), re.M)
 
 
+@pytest.mark.parametrize("value", ["false", "yes", "2"])
+def test_invalid_compile_variable_is_an_error(backend, monkeypatch, tmp_path, value):
+    monkeypatch.setenv("KVSTORE_COMPILE", value)
+    monkeypatch.chdir(tmp_path)
+    for hook in (backend.get_requires_for_build_wheel, lambda: backend.build_wheel(str(tmp_path))):
+        with pytest.raises(SystemExit, match=f"invalid KVSTORE_COMPILE={value}: use 0"):
+            hook()
+
+
 @pytest.mark.slow
 def test_compiler_failure_falls_back_to_pure_python(tmp_path: Path) -> None:
     """Runs the real backend with a C compiler that always fails."""

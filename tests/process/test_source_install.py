@@ -1,0 +1,102 @@
+"""Tests what a user sees when pip builds kvstore from source."""
+
+from __future__ import annotations
+
+import os
+import pty
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.builds import ROOT
+from tests.support.time_limits import until
+
+pytestmark = pytest.mark.process
+
+BUILD_FILES = (
+    *("pyproject.toml", "setup.py", "requirements-build.lock", "scripts/build_backend.py"),
+    *("README.md", "LICENSE", "kvstore/__init__.py"),
+)
+PIP_AT_A_TERMINAL = """
+import fcntl, runpy, signal, termios
+fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+runpy.run_module("pip", run_name="__main__")
+"""
+ENDLESS_COMPILER = """#!{python}
+import signal, sys
+if "-c" in sys.argv:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    open("compiling", "w").close()
+    signal.pause()
+"""
+
+
+@pytest.fixture
+def source(tmp_path):
+    """Returns a project with kvstore's build files, and one small module to compile."""
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        pytest.skip("Python's headers are not installed")
+    for name in (*BUILD_FILES, "raft/__init__.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+    for name in BUILD_FILES:
+        shutil.copyfile(ROOT / name, tmp_path / name)
+    (tmp_path / "raft/__init__.py").touch()
+    (tmp_path / "raft/core.py").write_text("TERM = 1\n")
+    (tmp_path / "cc").write_text(ENDLESS_COMPILER.format(python=sys.executable))
+    (tmp_path / "cc").chmod(0o755)
+    return tmp_path
+
+
+def running_in_group(group):
+    """Returns the IDs of the processes in a process group, except for zombies."""
+    found = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            state, _, its_group = stat.read_text().rpartition(")")[2].split()[:3]
+            if int(its_group) == group and state != "Z":
+                found.append(int(stat.parent.name))
+    return found
+
+
+def test_pip_shows_the_cost_of_compiling_and_ctrl_c_stops_the_build(source):
+    arguments = ["wheel", "--no-build-isolation", "--no-deps", "--no-index", "--no-cache-dir", "."]
+    terminal, device = pty.openpty()
+    pip = subprocess.Popen(
+        [sys.executable, "-c", PIP_AT_A_TERMINAL, *arguments],
+        cwd=source,
+        env={"PATH": os.environ["PATH"], "TMPDIR": str(source), "CC": str(source / "cc")},
+        stdin=device,
+        stdout=device,
+        stderr=device,
+        start_new_session=True,
+    )
+    screen = bytearray()
+
+    def is_compiling():
+        while select.select([terminal], [], [], 0)[0]:
+            screen.extend(os.read(terminal, 4096))
+        assert pip.poll() is None, screen.decode()
+        return (source / "compiling").exists()
+
+    try:
+        until(is_compiling, "the compiler starts", timeout_s=60)
+        for text in (b"seven minutes", b"20 to 40% more", b"KVSTORE_COMPILE=0"):
+            assert text in screen
+        os.write(terminal, b"\x03")
+        until(lambda: not running_in_group(pip.pid), "pip, the backend and the compiler exit")
+        assert pip.wait() != 0
+        assert not list(source.rglob("why_plain.txt")), "the build fell back to pure Python"
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(pip.pid, signal.SIGKILL)
+        pip.wait()
+        os.close(terminal)
+        os.close(device)
