@@ -12,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
@@ -24,6 +24,7 @@ from kvstore.client.errors import (
     TlsError,
     from_status,
 )
+from kvstore.client.forks import no_fork, reset_in_child, track_channel, unusable_reason
 from kvstore.client.limits import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
@@ -85,9 +86,10 @@ class ConnectionBase(ABC):
     login: Login
     clock: Callable[[], float]
     random: Callable[[], float]
+    uses_aio: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = reset_in_child(threading.Lock())
         self.closed = False
         self.closing = Wakeup(lambda: ClientClosedError("the client was closed"))
         """Triggered by `close`. Background workers subscribe to it in order to stop."""
@@ -113,10 +115,12 @@ class ConnectionBase(ABC):
         return sys.is_finalizing() or self.pid != os.getpid()
 
     def check_usable(self) -> None:
-        """Raises ClientClosedError if the client is closed or belongs to another process."""
+        """Raises ClientClosedError if the client is closed or cannot work after a fork."""
         if self.closed:
             raise ClientClosedError("the client is closed")
         check_process(self.pid)
+        if reason := unusable_reason(aio=self.uses_aio):
+            raise ClientClosedError(f"cannot use gRPC in forked process {self.pid}: {reason}")
 
     def endpoint(self, text: str) -> Endpoint:
         """Returns the endpoint for `text`, or the current endpoint if `text` is empty."""
@@ -142,11 +146,11 @@ class ConnectionBase(ABC):
 
     def _channel(self, endpoint: Endpoint) -> Any:
         check_process(self.pid)  # must precede the lock; see `threads_gone`
-        with self.lock:
+        with no_fork(), self.lock:
             self.check_usable()
             channel = self._channels.get(endpoint.text)
             if channel is None:
-                channel = self._channels[endpoint.text] = self.make_channel(endpoint)
+                channel = self._channels[endpoint.text] = track_channel(self.make_channel(endpoint))
             return channel
 
     def timeout_of(self, call: Unary[Any]) -> float:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from kvstore.client.forks import reset_in_child
 from kvstore.client.limits import DEFAULT_PORT
 
 __all__ = ("Endpoint", "Rotation", "outgoing_address", "parse_endpoints")
@@ -75,7 +76,7 @@ class Rotation:
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._state: tuple[tuple[Endpoint, ...], int] = (tuple(endpoints), 0)
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     @property
     def all(self) -> tuple[Endpoint, ...]:

@@ -253,7 +253,7 @@ class SnapshotCorruptError(KvError, code=Code.DATA_LOSS):
 
 
 class ClientClosedError(KvError, code=Code.CANCELLED):
-    """The client is closed, or was created in the parent of this forked process."""
+    """The client is closed, or cannot be used in this forked process."""
 
 
 _BY_ENTRY: dict[str, type[KvError]] = {

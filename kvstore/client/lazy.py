@@ -12,6 +12,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
+from kvstore.client.forks import no_fork
+
 __all__ = (
     "LazyMethod",
     "LazyModule",
@@ -41,6 +43,7 @@ RECIPES = (
 """The methods of `Recipes` and `AsyncRecipes`."""
 
 
+@no_fork()  # a child would wait forever for an import that another thread had begun
 def find(package: str, name: str, *modules: str) -> Any:
     """Implements a package's `__getattr__`.
 
@@ -60,6 +63,7 @@ def find(package: str, name: str, *modules: str) -> Any:
     )
 
 
+@no_fork()
 def load(module: str, name: str) -> Any:
     """Imports `module` and returns its attribute `name`."""
     return getattr(import_module(module), name)

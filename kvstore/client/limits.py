@@ -12,6 +12,7 @@ __all__ = (
     "CONNECT_TIMEOUT_S",
     "DEFAULT_PORT",
     "DEFAULT_TIMEOUT_S",
+    "FORK_WAIT_S",
     "SHUTDOWN_TIMEOUT_S",
     "KEEP_ALIVE_FRACTION",
     "KEEP_ALIVE_PARALLEL",
@@ -52,6 +53,9 @@ CLEANUP_FRACTION = 0.25
 
 SHUTDOWN_TIMEOUT_S = 1.0
 """How long `cancel` and `close` wait for threads and connections before abandoning them."""
+
+FORK_WAIT_S = 0.5
+"""How long a fork waits for calls in flight. Renewals and heartbeats are held back meanwhile."""
 
 CONNECT_TIMEOUT_S = 2.0
 """Timeout of one connection attempt, after which the next endpoint is tried."""

@@ -13,12 +13,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, Self
 
 import grpc
 
+from kvstore.client.forks import install_hooks, is_patched, no_fork, untrack_channel
 from kvstore.client.limits import SHUTDOWN_TIMEOUT_S
 
 __all__ = (
@@ -34,6 +35,8 @@ __all__ = (
 )
 
 logger = logging.getLogger("kvstore.client")
+
+install_hooks()
 
 
 def finite_timeout(timeout: float | None) -> float | None:
@@ -62,7 +65,13 @@ def join_threads(
 
 def close_channels(channels: Iterable[Any]) -> None:
     """Closes channels in separate threads, because grpcio blocks until their calls finish."""
-    join_threads([start_thread(channel.close, "kvstore-close") for channel in channels])
+    join_threads([start_thread(partial(_close, each), "kvstore-close") for each in channels])
+
+
+def _close(channel: Any) -> None:
+    with no_fork():
+        channel.close()
+        untrack_channel(channel)
 
 
 class StreamClosedError(grpc.RpcError):  # type: ignore[misc]
@@ -131,12 +140,6 @@ class Stream(Iterator[Any]):
 # Under gevent every thread is a greenlet. grpcio waits for network events inside C code, which
 # would block all greenlets forever. Its gevent mode moves that wait to gevent's pool of native
 # threads.
-
-
-def is_patched() -> bool:
-    """Returns whether gevent has patched threads, without importing gevent."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def cooperate_with_gevent() -> None:

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 
 from kvstore.client.errors import KvError
+from kvstore.client.forks import reset_in_child
 
 __all__ = ("Wakeup",)
 
@@ -15,7 +16,7 @@ class Wakeup:
 
     def __init__(self, reason: Callable[[], KvError]) -> None:
         self._make_error = reason
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
         self._triggered = False
         self._callbacks: dict[Callable[[], object], None] = {}
 

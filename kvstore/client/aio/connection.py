@@ -11,6 +11,7 @@ import grpc
 
 from kvstore.client import lazy
 from kvstore.client.aio.platform import AsyncTransport, Lock, acquire_within
+from kvstore.client.base import check_process
 from kvstore.client.call import Unary
 from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
 from kvstore.client.lazy import wraps_lazily
@@ -85,6 +86,7 @@ class AsyncConnection(AsyncTransport):
             return metadata
         if sys.is_finalizing():
             return await self._log_in(deadline)  # the lock's owner may no longer exist
+        check_process(self.pid)  # nor does it in a forked child
         attempts = self.login.attempts
         if not await acquire_within(self._login_lock, min(deadline - self.clock(), self.timeout_s)):
             raise DeadlineError("timed out waiting for another task to log in")

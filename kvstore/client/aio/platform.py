@@ -19,6 +19,7 @@ from kvstore.client.base import ConnectionBase, may_be_tls, unknown_if_write
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError
+from kvstore.client.forks import untrack_channel
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import finite_timeout
 
@@ -154,6 +155,8 @@ async def run_concurrently(functions: Iterable[Work], timeout_s: float) -> None:
 class AsyncTransport(ConnectionBase):
     """Owns a client's gRPC channels and background tasks."""
 
+    uses_aio = True
+
     def __post_init__(self) -> None:
         super().__post_init__()
         self._tasks: set[Task] = set()
@@ -179,6 +182,7 @@ class AsyncTransport(ConnectionBase):
         with self.lock:
             self.closed = True
             channels, self._channels = list(self._channels.values()), {}
+            self._callables.clear()  # they would keep grpc.aio running
         self.closing.trigger()
         for task in self._tasks:
             task.cancel()
@@ -186,6 +190,7 @@ class AsyncTransport(ConnectionBase):
             await asyncio.wait(tasks)
         for channel in channels:
             await channel.close()
+            untrack_channel(channel)
 
     def spawn(self, work: Work, name: str) -> Task:
         """Runs `work` in a new task, which `close` cancels."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 import grpc
 
 from kvstore.client import lazy
+from kvstore.client.base import check_process
 from kvstore.client.blocking.platform import Lock, Transport, acquire_within
 from kvstore.client.call import Unary
 from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
@@ -84,6 +85,7 @@ class Connection(Transport):
             return metadata
         if sys.is_finalizing():
             return self._log_in(deadline)  # the lock's owner may no longer exist
+        check_process(self.pid)  # nor does it in a forked child
         attempts = self.login.attempts
         if not acquire_within(self._login_lock, min(deadline - self.clock(), self.timeout_s)):
             raise DeadlineError("timed out waiting for another thread to log in")

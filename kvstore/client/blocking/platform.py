@@ -24,6 +24,7 @@ from kvstore.client.base import ConnectionBase, method_on
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
+from kvstore.client.forks import no_fork, reset_in_child, track_stream
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import (
     Stream,
@@ -73,6 +74,9 @@ _SIGNAL_CHECK_S: Final = 0.5
 
 class Signal(threading.Condition):
     """A condition variable. Hold it while reading or modifying the state that it protects."""
+
+    def __init__(self) -> None:
+        super().__init__(reset_in_child(threading.RLock()))
 
     def fire(self) -> None:
         """Wakes all waiters so that they check their conditions again."""
@@ -216,7 +220,9 @@ class Transport(ConnectionBase):
         """Sends one request and returns the response. Raises RpcError or ClientClosedError."""
         unary = self._last_unary if sys.is_finalizing() else self.unary
         try:
-            return unary(endpoint, call.method)(call.request, timeout=timeout_s, metadata=metadata)
+            with no_fork():
+                method = unary(endpoint, call.method)
+                return method(call.request, timeout=timeout_s, metadata=metadata)
         except ValueError:  # the channel may have been closed concurrently
             if not self.closed:
                 raise
@@ -242,7 +248,12 @@ class Transport(ConnectionBase):
             )
         except ValueError:  # the channel was closed concurrently
             raise ClientClosedError("the client is closed") from None
-        future.add_done_callback(lambda done: callback(_answer_of(done)))
+
+        @no_fork(wait=False)  # a fork needs grpcio's thread to get past this callback
+        def on_done(done: Any) -> None:
+            callback(_answer_of(done))
+
+        future.add_done_callback(on_done)
 
     def open_stream(
         self,
@@ -262,8 +273,10 @@ class Transport(ConnectionBase):
         sent = iter(requests.get, None) if request is None else request
         try:
             call = self.begin(
-                lambda: self.stream(endpoint, method, kind)(
-                    sent, timeout=finite_timeout(timeout), metadata=metadata
+                lambda: track_stream(
+                    self.stream(endpoint, method, kind)(
+                        sent, timeout=finite_timeout(timeout), metadata=metadata
+                    )
                 )
             )
         except BaseException:
@@ -274,7 +287,8 @@ class Transport(ConnectionBase):
     def begin(self, call: Callable[[], T]) -> T:
         """Starts a call that needs a grpcio thread. Raises UnavailableError like `spawn`."""
         try:
-            return call()
+            with no_fork():
+                return call()
         except RuntimeError as error:
             self._retire_channels()  # grpcio would wait for the thread that never started
             raise _no_thread(error) from error

@@ -23,6 +23,7 @@ from kvstore.client.errors import (
     LockTimeoutError,
     PreconditionError,
 )
+from kvstore.client.forks import reset_in_child
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.steps import (
     Bounded,
@@ -109,7 +110,7 @@ class HolderRecipe:
         self._external_lease = lease
         self._lease: HeldLease | None = None
         self._claim: Claim | None = None
-        self._enter_lock = threading.Lock()
+        self._enter_lock = reset_in_child(threading.Lock())
         self._canceled = Wakeup(
             lambda: LockCanceledError(f"{self._label}: cancel() was called while waiting")
         )

@@ -19,6 +19,7 @@ from typing import TypeAlias
 
 from kvstore.client import operations
 from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError
+from kvstore.client.forks import reset_in_child
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.holder import Clock, HolderRecipe
 from kvstore.client.recipes.steps import (
@@ -153,7 +154,7 @@ class PartitionerRecipe(HolderRecipe):
         self._revision = 0
         """The revision of the latest member list."""
         self._acquired = False
-        self._members_lock = threading.Lock()
+        self._members_lock = reset_in_child(threading.Lock())
         self._changed = Wakeup(lambda: _MembersChangedError("the membership has changed"))
 
     # Local state.

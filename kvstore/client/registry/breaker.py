@@ -11,6 +11,7 @@ from enum import StrEnum
 from types import TracebackType
 from typing import Self
 
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.errors import CircuitOpenError
 from kvstore.client.registry.failures import Failure, judge
 
@@ -71,7 +72,7 @@ class CircuitBreaker:
         self._probing = 0
         self._probed = 0
         self._generation = 0
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     @property
     def state(self) -> BreakerState:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Self
 
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import BulkheadFullError
 
@@ -54,7 +55,7 @@ class Bulkhead:
         self._clock = clock
         self._in_flight = 0
         self._queue: deque[_Waiter] = deque()
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     @property
     def inside(self) -> int:

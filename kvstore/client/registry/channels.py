@@ -10,6 +10,7 @@ itself. Instead, the resolver picks the instance and the pool supplies its chann
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -17,6 +18,8 @@ from typing import Any, TypeAlias
 
 import grpc
 
+from kvstore.client.base import check_process
+from kvstore.client.forks import no_fork, reset_in_child, track_channel
 from kvstore.client.registry.limits import CHANNEL_LINGER_S
 from kvstore.client.registry.resolving import ResolverBase
 from kvstore.client.registry.values import Instance
@@ -52,14 +55,15 @@ class _Pool:
         self._clock = clock
         self._channels: dict[_Key, Any] = {}
         self._close_at: dict[_Key, float] = {}
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
         self._resolver = resolver
         resolver.on_change(self._changed)
 
     def _channel(self, instance: Instance) -> tuple[Any, list[Any]]:
         """Returns the instance's channel, and the evicted channels that must be closed."""
+        check_process(self._resolver._pid)
         key = self._key(instance)
-        with self._lock:
+        with no_fork(), self._lock:
             now = self._clock()
             expired = [
                 each for each, until in self._close_at.items() if until <= now and each != key
@@ -69,10 +73,13 @@ class _Pool:
             evicted = [self._channels.pop(each) for each in expired]
             channel = self._channels.get(key)
             if channel is None:
-                channel = self._channels[key] = self._make(instance.target_of(self._port))
+                channel = self._make(instance.target_of(self._port))
+                self._channels[key] = track_channel(channel)
             return channel, evicted
 
     def _all(self) -> list[Any]:
+        if self._resolver._pid != os.getpid():
+            return []  # the channels belong to the parent process
         self._resolver.off_change(self._changed)  # the resolver may long outlive this pool
         with self._lock:
             channels, self._channels = list(self._channels.values()), {}

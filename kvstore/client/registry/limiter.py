@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Self
 
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import RateLimitedError
 
@@ -51,7 +52,7 @@ class RateLimiter:
         self._sleep = sleep
         self._next = clock()
         """The scheduled time of the next call. A burst may start up to `_early_s` before it."""
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     def permit(self) -> RateLimitPermit:
         """Returns a context manager that delays one call until the rate allows it.

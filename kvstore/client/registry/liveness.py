@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.limits import (
     CONNECTION_FAILURES_MAX,
     PROBE_INTERVAL_MAX_S,
@@ -58,7 +59,7 @@ class Liveness:
         self._responded_at: dict[str, float] = {}
         self._latency_s = 0.0
         self._latency_of: dict[str, float] = {}
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     def track(self, instances: Sequence[Instance]) -> None:
         """Sets the current instances. One that has registered again starts without a record."""

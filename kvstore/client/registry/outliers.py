@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from kvstore.client.forks import reset_in_child
+
 __all__ = ("OutlierPolicy", "Outliers")
 
 
@@ -52,7 +54,7 @@ class Outliers:
         self._clock = clock
         self._records: dict[str, _Record] = {}
         self._last_until = 0.0
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     def members(self, ids: Iterable[str]) -> None:
         """Sets the IDs of the current instances, and discards the records of all others."""

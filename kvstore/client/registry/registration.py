@@ -19,6 +19,7 @@ from typing import Generic, NamedTuple, TypeVar
 from kvstore.base.backoff import exponential_s
 from kvstore.client.endpoints import Endpoint, outgoing_address
 from kvstore.client.errors import KvError
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.limits import (
     HEARTBEAT_BATCH_MAX,
     HEARTBEAT_BATCH_WINDOW,
@@ -126,7 +127,7 @@ class RegistrationBase:
         self._drain_s = drain_s
         self._random = random
         # Both the heartbeat thread and the application change the state.
-        self._transition = threading.RLock()
+        self._transition = reset_in_child(threading.RLock())
         self._state = RegistrationState.REGISTERING
         self._last_error: KvError | None = None
         self._due = 0.0

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from kvstore.client.base import check_process
 from kvstore.client.errors import KvError
+from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.balancers import Balancer, RoundRobin
 from kvstore.client.registry.deadlines import deadline_at, timeout_s
 from kvstore.client.registry.errors import NoInstanceError
@@ -115,7 +116,7 @@ class ResolverBase:
         self._liveness = Liveness(options.clock)
         self._last_error: KvError | None = None
         self._callbacks: list[Callable[[Change], None]] = []
-        self._balancer_lock = threading.Lock()
+        self._balancer_lock = reset_in_child(threading.Lock())
         self._pid = os.getpid()
 
     # Cached state.

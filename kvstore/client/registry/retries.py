@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvstore.base.backoff import exponential_s
+from kvstore.client.forks import reset_in_child
 
 __all__ = ("NO_RETRY", "RetryBudget", "RetryPolicy")
 
@@ -68,7 +69,7 @@ class RetryBudget:
         self._clock = clock
         self._saved = reserve
         self._at = clock()
-        self._lock = threading.Lock()
+        self._lock = reset_in_child(threading.Lock())
 
     @property
     def saved(self) -> float:

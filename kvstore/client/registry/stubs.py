@@ -19,6 +19,7 @@ from typing import Any, Self
 
 import grpc
 
+from kvstore.client.forks import no_fork, track_stream
 from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.limits import READY_TIMEOUT_S
@@ -71,6 +72,7 @@ class _ServiceChannel:
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
             channels: list[Any] = []
 
+            @no_fork()
             def send(instance: Instance) -> Any:
                 channel = self._pool.channel(instance)
                 channels.clear()
@@ -101,7 +103,8 @@ class _ServiceChannel:
             try:
                 remaining_s = timeout_s(self._resolver._effective_timeout_s(timeout))
                 method = getattr(self._pool.channel(instance), kind)(*args, **kwargs)
-                stream = method(request, timeout=remaining_s, **options)
+                with no_fork():
+                    stream = track_stream(method(request, timeout=remaining_s, **options))
             except BaseException as error:
                 self._resolver.ended(instance, error)
                 raise

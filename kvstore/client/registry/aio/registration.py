@@ -12,6 +12,7 @@ from contextlib import contextmanager, nullcontext
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Lock, Signal, Task, current_task, run_concurrently
+from kvstore.client.base import check_process
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import (
@@ -86,6 +87,7 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
             ClientClosedError: The instance has been deregistered or released.
             PreconditionError: Another process has registered the same ID.
         """
+        check_process(self._connection.pid)
         if self._state is RegistrationState.ENDED:
             raise ClientClosedError(f"{self._desired.name} was deregistered")
         self._set_reported_status(status)

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
+from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Lock, Signal, Thread, current_thread, run_concurrently
@@ -83,6 +84,7 @@ class Registration(AutoStarted, RegistrationBase):
             ClientClosedError: The instance has been deregistered or released.
             PreconditionError: Another process has registered the same ID.
         """
+        check_process(self._connection.pid)
         if self._state is RegistrationState.ENDED:
             raise ClientClosedError(f"{self._desired.name} was deregistered")
         self._set_reported_status(status)
