@@ -26,6 +26,17 @@ from typing import Any, TypeVar
 
 from kvstore.client.limits import FORK_WAIT_S
 
+__all__ = (
+    "install_hooks",
+    "is_patched",
+    "no_fork",
+    "reset_in_child",
+    "track_channel",
+    "track_stream",
+    "untrack_channel",
+    "unusable_reason",
+)
+
 T = TypeVar("T")
 
 _POLL_S = 0.001
