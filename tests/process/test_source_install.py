@@ -28,20 +28,23 @@ PIP_AT_A_TERMINAL = """
 import fcntl, runpy, signal, termios
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGHUP, signal.SIG_IGN)  # under a shell, the exit of pip sends no SIGHUP
 runpy.run_module("pip", run_name="__main__")
 """
 ENDLESS_COMPILER = """#!{python}
 import signal, sys
-if "-c" in sys.argv:
+if any("build/c/__native" in each for each in sys.argv):
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     open("compiling", "w").close()
     signal.pause()
+if "-o" in sys.argv:
+    open(sys.argv[sys.argv.index("-o") + 1], "w").close()
 """
 
 
 @pytest.fixture
 def source(tmp_path):
-    """Returns a project with kvstore's build files, and one small module to compile."""
+    """Returns a project with kvstore's build files, and small modules to compile."""
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         pytest.skip("Python's headers are not installed")
     for name in (*BUILD_FILES, "raft/__init__.py"):
@@ -49,7 +52,8 @@ def source(tmp_path):
     for name in BUILD_FILES:
         shutil.copyfile(ROOT / name, tmp_path / name)
     (tmp_path / "raft/__init__.py").touch()
-    (tmp_path / "raft/core.py").write_text("TERM = 1\n")
+    for number in range(os.cpu_count() + 1):  # so that a file waits for a free core
+        (tmp_path / f"raft/module{number}.py").write_text("TERM = 1\n")
     (tmp_path / "cc").write_text(ENDLESS_COMPILER.format(python=sys.executable))
     (tmp_path / "cc").chmod(0o755)
     return tmp_path
