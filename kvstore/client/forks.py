@@ -21,7 +21,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from kvstore.client.limits import FORK_WAIT_S
@@ -159,16 +159,15 @@ class _Fork:
 
     def prepare(self) -> None:
         """Brings gRPC to rest, and records whether that succeeded."""
-        _wait(lambda: self._blocks() <= _overdue)
+        if not _wait(lambda: self._blocks() <= _overdue):
+            _overdue.update(self._blocks())
+        _overdue.intersection_update(self._blocks())
         _wait_for_shutdown()
         self.aio_running = _aio_running()
         fork_support = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower()
         # With fork support on, grpcio's own hook has already paused the threads.
         at_rest = (fork_support in _ON or _wait(self._pause_channels)) and self._hold_streams()
-        blocks = self._blocks()
-        _overdue.clear()
-        _overdue.update(blocks)
-        if at_rest and not blocks:
+        if at_rest and not _overdue:
             self.problem = ""
         in_use = bool(_channels) or self.aio_running
         if fork_support in _OFF:
@@ -212,7 +211,7 @@ class _Fork:
 
     def _hold_streams(self) -> bool:
         for lock in _values(_stream_locks):
-            if not lock.acquire(timeout=FORK_WAIT_S):
+            if not _wait(partial(lock.acquire, False)):
                 return False
             self.locks.callback(lock.release)
         return True

@@ -253,7 +253,8 @@ class Transport(ConnectionBase):
         def on_done(done: Any) -> None:
             callback(_answer_of(done))
 
-        future.add_done_callback(on_done)
+        with no_fork():  # the callback runs in this thread if the call has already finished
+            future.add_done_callback(on_done)
 
     def open_stream(
         self,
