@@ -13,11 +13,7 @@
 x-member: &member
   # Each build has its own tag, so that changing the variable never starts the other build's image.
   image: &image kvstore:compile-${KVSTORE_COMPILE:-0}
-  build:
-    context: .
-    args:
-      KVSTORE_COMPILE: ${KVSTORE_COMPILE:-0}
-    network: host
+  pull_policy: never                    # n1 builds it
   restart: unless-stopped
   networks: [cluster]
   stop_grace_period: 15s
@@ -25,6 +21,7 @@ x-member: &member
 # A demo application. Its agent registers it, and deregisters it before stopping it.
 x-greeting: &greeting
   image: *image
+  pull_policy: never
   profiles: [demo]
   networks: [cluster]
   volumes: ["./examples/demo:/demo:ro"]
@@ -37,6 +34,12 @@ x-greeting: &greeting
 services:
   n1:
     <<: *member
+    # Only one service builds the image, because Docker without BuildKit would build it once for each.
+    build:
+      context: .
+      args:
+        KVSTORE_COMPILE: ${KVSTORE_COMPILE:-0}
+      network: host
     hostname: n1
     command:
       - serve

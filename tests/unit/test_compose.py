@@ -39,8 +39,8 @@ def test_the_variable_selects_the_build_and_the_image_and_defaults_to_pure_pytho
     choice = "${KVSTORE_COMPILE:-0}"
     image = f"kvstore:compile-{choice}"
     assert {SERVICES[name]["image"] for name in (*MEMBERS, *DEMO)} == {image}
-    for name in MEMBERS:
-        assert SERVICES[name]["build"]["args"] == {"KVSTORE_COMPILE": choice}
+    (build,) = (each["build"] for each in SERVICES.values() if "build" in each)
+    assert build["args"] == {"KVSTORE_COMPILE": choice}
     containers, sidecars = (
         yaml.safe_load((ROOT / "examples" / name).read_text())["services"]
         for name in ("containers.yml", "sidecars.yml")
