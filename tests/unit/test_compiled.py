@@ -65,7 +65,7 @@ def test_compiled_coroutines_do_not_suspend_while_handling_an_exception() -> Non
     assert suspensions_in_handlers("async with g():\n  pass") == [1]
     paths = compiled()
     assert len(paths) > 50
-    for path in paths:
+    for path in (each for each in paths if "async " in each.read_text()):
         lines = suspensions_in_handlers(path.read_text())
         assert not lines, f"{path.relative_to(ROOT)}, line {lines[0]}"
 

@@ -110,14 +110,20 @@ def blocks(path: Path) -> str:
     return "\n".join(FENCE.findall(text_of(path)))
 
 
-def modules() -> Iterator[tuple[str, ast.Module]]:
-    """Yields each module's syntax tree. Caching them all would slow down later tests."""
-    for top in ("raft", "kvstore", "tests", "benchmarks"):
+@cache
+def modules() -> dict[str, tuple[str, set[str]]]:
+    """Returns each module's text, and the words in its text and its name."""
+    texts = {}
+    for top in ("raft", "kvstore", "benchmarks", "tests"):
         for path in (ROOT / top).rglob("*.py"):
             if not path.name.endswith("_pb2.py"):
                 parts = path.relative_to(ROOT).with_suffix("").parts
-                name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-                yield name, ast.parse(text_of(path))
+                texts[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = text_of(path)
+    separators = bytes.maketrans(b"().,:=", b" " * 6)
+    return {
+        name: (text, set(f"{name} {text}".encode().translate(separators).decode().split()))
+        for name, text in texts.items()
+    }
 
 
 @cache
@@ -150,23 +156,25 @@ def attributes_of(body: ast.ClassDef) -> Iterator[str]:
 
 
 @cache
-def name_suffixes() -> frozenset[str]:
-    """Returns every qualified name in the code and all of its dotted suffixes."""
-    full: set[str] = set()
-    for module, tree in modules():
-        full.add(module)
-        full.update(f"{module}.{name}" for name in bound_names(tree.body))
-        for node in tree.body:
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                full.add(f"{module}.{node.name}")
-            elif isinstance(node, ast.ClassDef):
-                full.add(f"{module}.{node.name}")
-                full.update(f"{module}.{node.name}.{name}" for name in attributes_of(node))
-    return frozenset(
-        ".".join(parts[start:])
-        for parts in (name.split(".") for name in full)
-        for start in range(len(parts))
-    )
+def qualified_names(module: str) -> set[str]:
+    """Returns the names that a module defines, each with a leading dot."""
+    body = ast.parse(modules()[module][0]).body
+    names = set(bound_names(body))
+    for node in body:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            names.add(node.name)
+        if isinstance(node, ast.ClassDef):
+            names.update(f"{node.name}.{name}" for name in attributes_of(node))
+    return {f".{module}", *(f".{module}.{name}" for name in names)}
+
+
+@cache
+def is_defined(span: str) -> bool:
+    """Returns whether a qualified name ends with the span. Parses only the likely modules."""
+    parts = span.split(".")
+    candidates = [name for name, (_, words) in modules().items() if words.issuperset(parts)]
+    candidates.sort(key=lambda name: f"class {parts[0]}" not in modules()[name][0])
+    return any(name.endswith(f".{span}") for each in candidates for name in qualified_names(each))
 
 
 @cache
@@ -203,13 +211,13 @@ def problem(span: str) -> str | None:
         return None if here else "no such file"
     if span.endswith("/") and span.split("/")[0] in ("raft", "kvstore", "tests", "docs", "protos"):
         return None if (ROOT / span).is_dir() else "no such directory"
-    if METRIC.match(span) and span not in name_suffixes():
+    if METRIC.match(span) and not is_defined(span):
         known = f'"{span}"' in code() or span.removesuffix("_total") in code()
         return None if known or span in LIBRARY_METRICS else "no such metric"
     if DOTTED.match(span):
-        return None if span in name_suffixes() or span.split(".")[0] in FOREIGN else "no such name"
+        return None if span.split(".")[0] in FOREIGN or is_defined(span) else "no such name"
     if CLASS.match(span):
-        known = span in name_suffixes() or span in protocol_names() or span in FOREIGN_CLASSES
+        known = span in protocol_names() or span in FOREIGN_CLASSES or is_defined(span)
         return None if known else "no such class"
     return None
 
