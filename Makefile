@@ -31,7 +31,7 @@ wheel: setup-dev ## Build the compiled wheel for this platform and Python, and i
 	  -o dist/kvstore.cdx.json
 	@ls dist/kvstore-*.whl dist/kvstore.cdx.json
 
-try-wheel: wheel ## Install the wheel into a fresh environment and smoke-test it (1 minute)
+try-wheel: wheel ## Install the wheel into a fresh environment and smoke-test it (1 minute after `make wheel`)
 	@scripts/try-package
 
 release: setup-dev ## Build and test all release artifacts in dist/release, for every installed Python (30 minutes)
@@ -70,7 +70,7 @@ nightly: setup-dev ## Run or resume the nightly stages for MINUTES (default 90);
 report: setup-dev ## Print the progress and results in ./counts, and write ./counts/report.html
 	@$(REPORT)
 
-verify: setup-dev ## Check formatting, lint, types, generated code and import layers, and run the fast tests
+verify: setup-dev ## Check formatting, lint, types, generated code and import layers, and run the quick tests
 	@scripts/verify $(VERIFY)
 
 fix: setup-dev ## Reformat the code and apply automatic lint fixes
