@@ -17,8 +17,8 @@ __all__ = ("BridgedClient",)
 class _Loop:
     """An event loop in a thread."""
 
-    def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
@@ -61,7 +61,9 @@ class _Bridged:
     def _wrap(self, value: Any) -> Any:
         if value is self._target:
             return self
-        ours = type(value).__module__.startswith("kvstore.client.aio")
+        ours = type(value).__module__.startswith(
+            ("kvstore.client.aio", "kvstore.client.registry.aio")
+        )
         return _Bridged(self._loop, value) if ours else value
 
     def _iterate(self, items: Any) -> Iterator[Any]:
@@ -100,8 +102,8 @@ def _unwrap(value: Any) -> Any:
 class BridgedClient(_Bridged):
     """An AsyncClient with its own event loop."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        loop = _Loop()
+    def __init__(self, *args: Any, new_loop: Any = asyncio.new_event_loop, **kwargs: Any) -> None:
+        loop = _Loop(new_loop())
         super().__init__(loop, loop.run(lambda: _Value(AsyncClient(*args, **kwargs))).value)
 
     def close(self) -> None:

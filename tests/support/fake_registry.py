@@ -6,16 +6,17 @@ cannot. The real server's responses are covered by tests that use one.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
 
+from kvstore.client.blocking.platform import Signal
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
-from tests.support.ports import free_ports
+from tests.support.clock import time_left_s
+from tests.support.servers import free_ports
 
 _SERVICE = "kvstore.registry.v1.Registry"
 _STREAMS = {"Watch": "unary_stream", "HeartbeatStream": "stream_stream"}
@@ -47,7 +48,7 @@ class FakeRegistry:
         self.subscribers: set[str] = set()
         """IDs of the subscribers whose acknowledgments a deregistration waits for."""
         self._history: list[Any] = []
-        self._changed = threading.Condition()
+        self._changed = Signal()  # so that waits use a test's clock
         self._epoch = 0
         self._server: grpc.Server | None = None
         (self.port,) = free_ports(1)
@@ -208,14 +209,17 @@ class FakeRegistry:
         if request.HasField("wait"):
             with self._changed:
                 revision, epoch = self.revision, self._epoch
+                wait_s, left_s = request.wait.timeout_ms / 1000, time_left_s(context)
                 self._changed.wait_for(
                     lambda: (
                         self._epoch != epoch
                         or all(self.acked.get(s, 0) >= revision for s in self.subscribers)
                     ),
-                    request.wait.timeout_ms / 1000,
+                    min(wait_s, left_s),
                 )
                 behind = [s for s in self.subscribers if self.acked.get(s, 0) < revision]
+                if behind and left_s <= wait_s:
+                    context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
                 response.acknowledged.CopyFrom(
                     pb.Acknowledged(
                         complete=not behind,

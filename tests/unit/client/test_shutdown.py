@@ -14,9 +14,12 @@ import pytest
 
 from kvstore.client import Client, ClientClosedError, KvError, UnavailableError
 from kvstore.client.blocking.lease import LeaseRenewer
-from kvstore.client.limits import SHUTDOWN_TIMEOUT_S
+from kvstore.client.limits import KEEP_ALIVE_RETRY_S, SHUTDOWN_TIMEOUT_S
 from kvstore.client.threads import Stream, close_channels
+from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
+from tests.support.servers import free_ports
+from tests.support.time_limits import until
 from tests.unit.frontends.grpc.conftest import Local
 
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
@@ -34,8 +37,9 @@ class UnresponsiveServer:
     """A server that accepts a request, never responds, and sends GOAWAY when it is stopped."""
 
     def __init__(self) -> None:
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        (port,) = free_ports(1)  # the client reconnects after the listener is closed
+        self._listener = socket.create_server(("127.0.0.1", port))
+        self.endpoint = f"127.0.0.1:{port}"
         self.stream_opened = threading.Event()
         """Set once a stream has been opened."""
         self._gone = threading.Event()
@@ -171,11 +175,11 @@ def test_forked_child_does_not_block_on_parents_locks(server: Local) -> None:
 
 
 def test_client_survives_failure_to_start_a_thread(
-    server: Local, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, server: Local, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Leases and caches must survive a container temporarily reaching its process limit."""
     with Client(server.target) as client:
-        lease, start = client.lease(2), threading.Thread.start
+        lease, start = client.lease(30), threading.Thread.start
         # While a watch is open, grpcio needs no new thread, so the limit must precede the watch.
         refused = {"kvstore-watch": threading.Event(), "kvstore-keepalive": threading.Event()}
 
@@ -188,14 +192,19 @@ def test_client_survives_failure_to_start_a_thread(
 
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
+            clock.expire(10)  # until the first renewal
+            until(lambda: clock.is_waiting(KEEP_ALIVE_RETRY_S), "the renewal fails")
             tree = client.tree_cache("t/").start()
-            assert all(event.wait(TIMEOUT_S) for event in refused.values())
+            until(lambda: clock.is_waiting(KEEP_ALIVE_RETRY_S / 2), "the watch fails")
+            assert all(event.is_set() for event in refused.values())
             refused[threading.current_thread().name] = threading.Event()
             with pytest.raises(UnavailableError, match="cannot start a thread"):
                 client.watch("k")
-        assert not lease.wait_lost(3)
+        clock.expire(KEEP_ALIVE_RETRY_S)
+        until(lambda: lease.remaining_s() == 30, "the lease is renewed")
         client.put("t/k", "")
-        assert tree.wait_for(lambda known: known.get("t/k"), TIMEOUT_S)
+        with clock.skipping(2):
+            assert tree.wait_for(lambda known: known.get("t/k"), TIMEOUT_S)
 
 
 def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
@@ -204,5 +213,5 @@ def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
     begun = time.monotonic()
     close_channels((stuck, well))
     assert SHUTDOWN_TIMEOUT_S <= time.monotonic() - begun < TIMEOUT_S
-    assert closed.is_set()
+    assert closed.wait(TIMEOUT_S)
     released.set()

@@ -24,7 +24,8 @@ from kvstore.client.tls_diagnostics import diagnose
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.ports import free_ports
+from tests.support.clock import Clock
+from tests.support.servers import free_ports
 
 
 @pytest.fixture(scope="module")
@@ -203,21 +204,27 @@ def server(
 
 
 def test_replaced_certificate_is_used_without_a_new_client(
-    ca: CertificateAuthority, other: CertificateAuthority
+    clock: Clock,
+    ca: CertificateAuthority,
+    other: CertificateAuthority,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    for limit in ("HANDSHAKE_S", "TLS_ALERT_WAIT_S"):  # a slow server gets no diagnosis
+        monkeypatch.setattr(f"kvstore.client.tls_diagnostics.{limit}", 30)
     own, theirs = ca.issue("al"), other.issue("al")
     with server(ca.issue("n1"), clients=other) as port:
         endpoint = f"https://127.0.0.1:{port}"
         with Client(endpoint, ca=ca.file, cert=own.cert, key=own.key, timeout=20) as client:
-            with pytest.raises(KvError):
-                client.get("k", timeout=0.5)
+            with clock.skipping(1), pytest.raises(KvError):
+                client.get("k", timeout=0.1)
             found = diagnose(Endpoint.parse(endpoint), Tls(ca.file, own.cert, own.key))
             assert found is not None
             # This server sends no alert, so the diagnosis is a guess and the client keeps retrying.
             assert f"may not trust the issuer of {own.cert}" in found.message
             assert not found.permanent
             own.replace_by(theirs)
-            assert client.get("k") is None
+            with clock.skipping(1):
+                assert client.get("k") is None
 
 
 FORKS = """

@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client
-from tests.support.bridge import BridgedClient
 from tests.unit.frontends.grpc.conftest import Local
 
 MakeClient = Callable[[], Any]
@@ -24,14 +22,13 @@ def server() -> Iterator[Local]:
     local.close()
 
 
-@pytest.fixture(params=["blocking", "asyncio"])
-def make_client(request: pytest.FixtureRequest, server: Local) -> Iterator[MakeClient]:
+@pytest.fixture
+def make_client(client_type: Any, server: Local) -> Iterator[MakeClient]:
     """Yields a factory for clients, which are closed after the test."""
     clients: list[Any] = []
 
     def make() -> Any:
-        kind: Any = Client if request.param == "blocking" else BridgedClient
-        clients.append(kind(server.target))
+        clients.append(client_type(server.target))
         return clients[-1]
 
     yield make

@@ -15,7 +15,8 @@ from kvstore.client import (
     LockTimeoutError,
     PreconditionError,
 )
-from tests.support.time_limits import failure, until
+from tests.support.clock import Clock
+from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 
@@ -36,11 +37,11 @@ def test_readers_share_and_writers_do_not(client: Any, other: Any, spawn: Spawn,
     one.release()
     assert not writing.done()
     two.release()
-    writing.result(5)
+    writing.result(30)
     assert not reading.done()
     before = writer.fencing_token
     writer.release()
-    reading.result(5)
+    reading.result(30)
     assert late.fencing_token > before
     late.release()
 
@@ -83,17 +84,20 @@ def test_semaphore_admits_up_to_its_limit(make_client: MakeClient, spawn: Spawn,
     assert clients[0].get_prefix(f"{name}/", keys_only=True).kvs[0].key == f"{name}/limit".encode()
 
 
-def test_semaphore_limit_must_match_while_in_use(client: Any, other: Any, name: str) -> None:
+def test_semaphore_limit_must_match_while_in_use(
+    clock: Clock, client: Any, other: Any, name: str
+) -> None:
     held = client.semaphore(name, 2, ttl=30, identifier="a").acquire()
     with pytest.raises(PreconditionError, match="in use with max_leases 2, not 5"):
         other.semaphore(name, 5).acquire()
     with other.semaphore(name, 2, ttl=30, identifier="b") as second:
         assert [each.identifier for each in second.holders()] == [b"a", b"b"]
         third = other.semaphore(name, 2, ttl=600)
-        failure(third.acquire, LockTimeoutError, "all 2 slots are taken")
-        with other.lease(30) as lease, pytest.raises(LockTimeoutError):
-            other.semaphore(name, 2, lease=lease).acquire(timeout=0.05)
-        until(lambda: len(second.contenders()) == 2)  # cleanup may continue in the background
+        with clock.skipping(1), other.lease(30) as lease:
+            for waiter in (third, other.semaphore(name, 2, lease=lease)):
+                with pytest.raises(LockTimeoutError, match="all 2 slots are taken"):
+                    waiter.acquire(timeout=1)
+                assert len(second.contenders()) == 2
     held.release()
     with other.semaphore(name, 5, ttl=30) as bigger:  # no longer in use, so the limit can change
         assert bigger.max_leases == 5
@@ -113,7 +117,7 @@ def test_semaphore_slot_is_freed_when_lease_is_revoked(
     waiting = spawn(other.semaphore(name, 2, ttl=30).acquire)
     until(lambda: len(first.contenders()) == 3)
     client.lease_revoke(first.lease.id)
-    waiting.result(5).release()
+    waiting.result(30).release()
 
 
 def test_election_hands_over_leadership_and_notifies_observers(
@@ -131,7 +135,7 @@ def test_election_hands_over_leadership_and_notifies_observers(
     first.proclaim("a, busy")
     assert next(seen).value == b"a, busy"
     first.resign()
-    second = campaigning.result(5)
+    second = campaigning.result(30)
     assert next(seen).value == b"b"
     assert second.fencing_token > 0
     assert election.leader().create_revision == second.fencing_token
@@ -139,7 +143,7 @@ def test_election_hands_over_leadership_and_notifies_observers(
     until(lambda: len(election.contenders()) == 2)
     election.cancel()
     with pytest.raises(LockCanceledError):
-        waiting.result(5)
+        waiting.result(30)
     client.lease_revoke(second.lease.id)
     with pytest.raises(ElectionError):
         election.leader()
@@ -160,15 +164,18 @@ def test_election_run_resigns_after_the_work(client: Any, name: str) -> None:
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_barrier_blocks_until_removed(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_barrier_blocks_until_removed(
+    clock: Clock, client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
     barrier = client.barrier(name)
     assert barrier.wait(timeout=1)  # the barrier does not exist yet
     assert barrier.create()
     assert not other.barrier(name).create()
-    assert not barrier.wait(timeout=0.02)
+    with clock.skipping(1):
+        assert not barrier.wait(timeout=1)
     waiting = [spawn(other.barrier(name).wait) for _ in range(3)]
     assert barrier.remove()
-    assert all(each.result(5) for each in waiting)
+    assert all(each.result(30) for each in waiting)
     assert not barrier.remove()
 
 
@@ -205,27 +212,28 @@ def test_leaving_a_double_barrier_can_be_canceled(
     here, there = (each.double_barrier(name, 2, ttl=30) for each in (client, other))
     entered = [spawn(each.enter) for each in (here, there)]
     for each in entered:
-        each.result(5)
+        each.result(30)
     leaving = spawn(here.leave)
     until(lambda: here._recipe._canceled._callbacks)
     here.cancel()
     with pytest.raises(LockCanceledError):
-        leaving.result(5)
+        leaving.result(30)
     there.leave(5)  # the last participant does not wait
 
 
 def test_double_barrier_survives_crashed_participants(
-    client: Any, other: Any, spawn: Spawn, name: str
+    clock: Clock, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     lonely = client.double_barrier(name, 2, ttl=600)
-    failure(lonely.enter, LockTimeoutError, "1 of 2 participants")
-    until(lambda: client.get_prefix(f"{name}/").count == 0)
+    with clock.skipping(1), pytest.raises(LockTimeoutError, match="1 of 2 participants"):
+        lonely.enter(timeout=1)
+    assert client.get_prefix(f"{name}/").count == 0
     # A participant that never leaves makes the other time out instead of hanging.
     entering = spawn(lonely.enter)
     dying = other.double_barrier(name, 2, ttl=30)
     dying.enter(timeout=5)
-    entering.result(5)
-    with pytest.raises(LockTimeoutError, match="did not leave within"):
+    entering.result(30)
+    with clock.skipping(1), pytest.raises(LockTimeoutError, match="did not leave within"):
         lonely.leave(timeout=0.5)
     entering = spawn(lonely.enter)  # a new round waits for the previous one
     until(lambda: len(dying.contenders()) == 1)
@@ -233,10 +241,10 @@ def test_double_barrier_survives_crashed_participants(
     client.lease_revoke(dying.lease.id)  # the last participant crashes without deleting `ready`
     late = client.double_barrier(name, 2, ttl=30)
     late.enter(timeout=5)
-    entering.result(5)
+    entering.result(30)
     leaving = spawn(lonely.leave)
     late.leave(timeout=5)
-    leaving.result(5)
+    leaving.result(30)
     assert client.get_prefix(f"{name}/").count == 0
 
 

@@ -7,13 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.clock import Clock
 from tests.support.examples import run_examples
 from tests.unit.frontends.grpc.conftest import Local
 
 
-def test_examples(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_examples(clock: Clock, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     server = Local()
     try:
-        run_examples(ROOT / "docs/reference/recipes.md", server.target, tmp_path, capsys)
+        with clock.skipping(0.1):
+            run_examples(ROOT / "docs/reference/recipes.md", server.target, tmp_path, capsys)
     finally:
         server.close()

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,9 @@ from kvstore.client import (
     Put,
     values,
 )
-from tests.support.time_limits import failure, until
+from tests.support.bridge import BridgedClient
+from tests.support.clock import Clock
+from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.frontends.grpc.conftest import Local
 
@@ -58,14 +60,17 @@ def test_guard_rejects_writes_of_a_former_owner(
         assert client.get(name).value == b"new"
 
 
-def test_lease_loss_is_reported(kind: str, client: Any, other: Any, name: str) -> None:
-    held = make(client, kind, name, ttl=2).acquire()
+def test_lease_loss_is_reported(
+    clock: Clock, kind: str, client: Any, other: Any, name: str
+) -> None:
+    held = make(client, kind, name, ttl=30).acquire()
     held.check()
     notified = threading.Event()
     held.lease.on_lost(notified.set)
     other.lease_revoke(held.lease.id)
+    clock.expire(10)  # until the next renewal
     assert held.lease.wait_lost(5)
-    assert notified.wait(5)
+    assert notified.wait(30)
     assert (held.lost, held.held) == (True, False)
     with pytest.raises(LeaseLostError, match=f"{name}.*was lost"):
         held.check()
@@ -75,59 +80,50 @@ def test_lease_loss_is_reported(kind: str, client: Any, other: Any, name: str) -
     held.release()
 
 
+@pytest.mark.parametrize("real_client_type", [Client, BridgedClient])
 def test_lease_loss_is_detected_from_the_local_clock(
-    client: Any, name: str, monkeypatch: pytest.MonkeyPatch
+    real_client_type: Any, server: Local, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Simulates a suspended host, a stopped process or a blocked event loop."""
-    held = client.lock(name, ttl=30).acquire()
-    assert not held.lost
-    clock = time.clock_gettime
-    monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + 31)
-    assert (held.lost, held.held, held.lease.remaining_s()) == (True, False, 0)
-    with pytest.raises(LeaseLostError):
-        held.check()
+    with closing(real_client_type(server.target)) as client:
+        held = client.lock(name, ttl=30).acquire()
+        assert not held.lost
+        clock = time.clock_gettime
+        monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + 31)
+        assert (held.lost, held.held, held.lease.remaining_s()) == (True, False, 0)
+        with pytest.raises(LeaseLostError):
+            held.check()
 
 
 def test_slowly_granted_lease_is_not_lost(
-    client: Any, name: str, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, client: Any, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The grant request takes longer than the lease's TTL."""
-    clock, late = time.clock_gettime, [0]
-    monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + late[0])
-    convert = values.LeaseInfo
+    convert, late = values.LeaseInfo, clock.now + 6
 
     def slow(*fields: Any) -> Any:
-        late[0] = late[0] or 6
+        clock.now = late
         return convert(*fields)
 
     monkeypatch.setattr(values, "LeaseInfo", slow)
     with client.lock(name, ttl=5) as lock:
-        assert late == [6]
+        assert clock.now == late
         assert lock.held
-        assert lock.lease.remaining_s() > 4
+        assert lock.lease.remaining_s() == 5
 
 
-def test_wait_lost_returns_after_revoke_and_after_client_close(server: Local, spawn: Spawn) -> None:
-    with Client(server.target) as client:
-        ours, left = client.lease(30), client.lease(1)
-        waiting = spawn(ours.wait_lost)
-        ours.revoke()
-        assert waiting.result(5) is False
-        waiting = spawn(left.wait_lost)
-    assert waiting.result(5) is True  # the closed client no longer renews the lease
-
-    async def main() -> None:
-        async with AsyncClient(server.target) as client:
-            ours, left = await client.lease(30), await client.lease(1)
-            waiting = asyncio.create_task(ours.wait_lost())
-            await asyncio.sleep(0)
-            await ours.revoke()
-            assert await waiting is False
-            waiting = asyncio.create_task(left.wait_lost())
-            await asyncio.sleep(0)
-        assert await waiting is True
-
-    asyncio.run(asyncio.wait_for(main(), 20))
+def test_wait_lost_returns_after_revoke_and_after_client_close(
+    clock: Clock, client: Any, spawn: Spawn
+) -> None:
+    ours, left = client.lease(30, keep_alive=False), client.lease(600)
+    waiting = spawn(ours.wait_lost)
+    until(lambda: clock.is_waiting(30))
+    ours.revoke()
+    assert waiting.result(30) is False
+    waiting = spawn(left.wait_lost)
+    client._connection.close()  # a bridge's own `close` would also stop its event loop
+    with clock.skipping(600):
+        assert waiting.result(30) is True  # the closed client no longer renews the lease
 
 
 OPENED: dict[str, Callable[[Any, str], Any]] = {
@@ -182,7 +178,7 @@ def test_misuse_raises_descriptive_errors(kind: str, client: Any, spawn: Spawn, 
         until(lambda: len(held.contenders()) == 2)
         with pytest.raises(PreconditionError, match="already being acquired"):
             held.acquire()
-    waiting.result(5)
+    waiting.result(30)
     held.release()
 
 
@@ -198,7 +194,7 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
         assert not lock.held
         assert lock.try_acquire()
         with pytest.raises(PreconditionError, match="is not reentrant"):
-            spawn(lock.__enter__).result(5)  # a different thread did not acquire it
+            spawn(lock.__enter__).result(30)  # a different thread did not acquire it
         with lock:
             pass
         assert not lock.held
@@ -220,39 +216,48 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
 
 
 def test_failed_acquire_leaves_no_keys_or_leases(
-    kind: str, client: Any, other: Any, spawn: Spawn, name: str
+    clock: Clock, kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
-    for earlier in client.leases().ids:  # other tests leave leases that can expire at any time
-        with suppress(LeaseNotFoundError):
-            client.lease_revoke(earlier)
+    earlier = set(client.leases().ids)  # other tests leave leases that can expire at any time
     blocker = "write_lock" if kind == "read_lock" else kind
     keys = lambda: client.get_prefix(f"{name}/").count  # noqa: E731
     with make(client, blocker, name, ttl=30, identifier="first"):
         inside = keys()
         assert not make(other, kind, name, ttl=30).try_acquire()
-        with pytest.raises(LockTimeoutError, match=f"{name}.*within 0.05 s"):
-            # If the timeout expires before the grant response arrives, the lease is left to expire.
-            make(other, kind, name, ttl=2).acquire(timeout=0.05)
+        with clock.skipping(1), pytest.raises(LockTimeoutError, match=f"{name}.*within 1 s"):
+            make(other, kind, name, ttl=30).acquire(timeout=1)
         with other.lease(30) as given:
-            with pytest.raises(LockTimeoutError):
-                make(other, kind, name, lease=given).acquire(timeout=0.05)
-            # with such a short timeout, cleanup runs in the background
-            until(lambda: keys() == inside)
+            with clock.skipping(1), pytest.raises(LockTimeoutError):
+                make(other, kind, name, lease=given).acquire(timeout=1)
+            assert keys() == inside
             waiting = make(other, kind, name, lease=given)
             done = spawn(waiting.acquire)
             until(lambda: keys() > inside)
             waiting.cancel()
             with pytest.raises(LockCanceledError, match=r"cancel\(\) was called"):
-                done.result(5)
+                done.result(30)
             assert keys() == inside
             assert not given.lost
-    until(lambda: not client.leases().ids)
+    assert set(client.leases().ids) <= earlier
 
 
-def test_timeout_error_names_the_predecessor(client: Any, name: str) -> None:
+def test_timeout_error_names_the_predecessor(clock: Clock, client: Any, name: str) -> None:
     with client.lock(name, identifier="node-7", ttl=30) as held:
         expected = f"waiting for node-7, key {name}/{held.lease.id:x}, lease {held.lease.id:x}"
-        failure(lambda timeout_s: client.lock(name).acquire(timeout_s), LockTimeoutError, expected)
+        with clock.skipping(1), pytest.raises(LockTimeoutError, match=expected):
+            client.lock(name).acquire(timeout=1)
+
+
+def test_acquire_without_time_for_cleanup_cleans_up_in_background(
+    clock: Clock, client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
+    with client.lock(name, ttl=30) as held:
+        waiting = spawn(other.lock(name, ttl=600).acquire, timeout=1)
+        until(lambda: clock.is_waiting(1))
+        clock.advance(2)
+        with pytest.raises(LockTimeoutError):
+            waiting.result(30)
+        until(lambda: len(held.contenders()) == 1)
 
 
 def test_wait_is_interrupted_when_lease_is_lost(
@@ -266,7 +271,7 @@ def test_wait_is_interrupted_when_lease_is_lost(
         with pytest.raises(LeaseNotFoundError):
             mine.refresh()  # the next background renewal would detect this too
         with pytest.raises(LeaseLostError):
-            waiting.result(5)
+            waiting.result(30)
 
 
 def test_wait_is_interrupted_when_client_closes(
@@ -278,7 +283,7 @@ def test_wait_is_interrupted_when_client_closes(
         until(lambda: client.get_prefix(f"{name}/").count == 2)
         doomed.close()
         with pytest.raises(KvError):
-            waiting.result(5)
+            waiting.result(30)
 
 
 def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, name: str) -> None:
@@ -303,9 +308,9 @@ def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, na
     for i, each in enumerate(waiting):
         if i == 2:
             with pytest.raises(KvError):
-                each.result(5)
+                each.result(30)
         else:
-            each.result(5)
+            each.result(30)
     assert [identifier for identifier, _ in order] == [b"0", b"1", b"3", b"4", b"5"]
     tokens = [token for _, token in order]
     assert tokens == sorted(set(tokens))
@@ -377,7 +382,7 @@ def test_canceled_task_leaves_the_wait_queue(kind: str, server: Local, name: str
                 with pytest.raises(asyncio.CancelledError):
                     await task
                 assert (await client.get_prefix(f"{name}/")).count == inside
-            assert set((await client.leases()).ids) == leases
+            assert set((await client.leases()).ids) <= leases  # others can expire meanwhile
 
     asyncio.run(main())
 

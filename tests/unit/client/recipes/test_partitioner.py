@@ -18,7 +18,8 @@ from kvstore.client import (
     Put,
 )
 from kvstore.client.recipes import divide
-from tests.support.time_limits import failure, until
+from tests.support.clock import Clock
+from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 
@@ -50,7 +51,7 @@ def test_membership_change_moves_few_items() -> None:
 
 
 def test_items_are_handed_over_when_a_member_joins(
-    client: Any, other: Any, spawn: Spawn, name: str
+    clock: Clock, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     items = [f"shard/{i}" for i in range(6)]
     one = client.partitioner(name, items, ttl=30, identifier="one")
@@ -60,19 +61,24 @@ def test_items_are_handed_over_when_a_member_joins(
         assert one.state is PartitionState.ALLOCATING
         assert one.acquire() == {each.encode() for each in items}
         assert one.state is PartitionState.ACQUIRED
-        assert not one.wait_change(timeout=0.02)
+        with clock.skipping(1):
+            assert not one.wait_change(timeout=1)
         tokens = {each: one.item_token(each) for each in items}
         changing = spawn(one.wait_change)
         with two:
-            assert changing.result(5)
+            assert changing.result(30)
             assert one.state is PartitionState.RELEASE
             assert len(one.leaving) == 3
-            failure(two.acquire, LockTimeoutError, "still owned by another member")
+            with (
+                clock.skipping(1),
+                pytest.raises(LockTimeoutError, match="still owned by another member"),
+            ):
+                two.acquire(timeout=1)
             acquiring = spawn(two.acquire)
             going = set(one.leaving)
             guard = one.item_guard(sorted(going)[0])
             one.release()
-            assert acquiring.result(5) == going
+            assert acquiring.result(30) == going
             assert one.acquire(timeout=5) == {each.encode() for each in items} - going
             assert one.state is PartitionState.ACQUIRED
             assert [each.identifier for each in one.members()] == [b"one", b"two"]
@@ -120,13 +126,13 @@ def test_cancel_interrupts_only_the_current_wait(
         until(lambda: ours._recipe._changed._callbacks)
         ours.cancel()
         with pytest.raises(LockCanceledError):
-            waiting.result(5)
+            waiting.result(30)
         with other.partitioner(name, "ab", ttl=30) as theirs:
             waiting = spawn(theirs.acquire)
             until(lambda: theirs._recipe._canceled._callbacks)
             theirs.cancel()
             with pytest.raises(LockCanceledError):
-                waiting.result(5)
+                waiting.result(30)
             assert ours.wait_change(5)
             ours.release()
             assert len(theirs.acquire(timeout=5)) == 1
@@ -185,7 +191,8 @@ def test_no_item_has_two_owners_during_membership_changes(
             while turns != 0 and not done.is_set():
                 turns -= 1
                 begin(number, mine.acquire(timeout=20))
-                mine.wait_change(timeout=0.05)
+                if turns < 0 and not done.is_set():
+                    mine.wait_change()
                 going = mine.leaving
                 end(number, mine.owned if number % 2 else going)
                 mine.release(None if number % 2 else going)
@@ -196,7 +203,8 @@ def test_no_item_has_two_owners_during_membership_changes(
         for each in [spawn(work, make_client(), 10 * round_ + i, 2) for i in (3, 4)]:
             each.result(60)
     done.set()
-    for each in long:
-        each.result(60)
+    with make_client().partitioner(name, items, ttl=30):  # a last change ends their waits
+        for each in long:
+            each.result(60)
     assert not wrong
     assert make_client().get_prefix(f"{name}/").count == 0

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import LeaseLostError, PreconditionError
+from tests.support.clock import Clock
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
@@ -28,7 +29,7 @@ def take(queue: Any, kind: str, timeout: float | None) -> Any:
 
 
 def test_entries_are_ordered_by_priority_then_arrival(
-    kind: str, client: Any, other: Any, name: str
+    clock: Clock, kind: str, client: Any, other: Any, name: str
 ) -> None:
     queue, theirs = getattr(client, kind)(name), getattr(other, kind)(name, ttl=600)
     queue.put("c")
@@ -41,11 +42,11 @@ def test_entries_are_ordered_by_priority_then_arrival(
     assert queue.size() == 7
     taken = [take(theirs, kind, 0) for _ in range(8)]
     assert taken == [b"a", b"b", b"c", b"d", b"e", b"f", b"z", None]
-    assert theirs.get(timeout=0.02) is None
+    with clock.skipping(1):
+        assert theirs.get(timeout=1) is None
     with pytest.raises(ValueError, match="between 0 and 999"):
         queue.put("x", 1000)
-    # Cleanup after the timeout may continue in the background. It must not wait for lease expiry.
-    until(lambda: queue_keys(client, name) == [b"sequence"])
+    assert queue_keys(client, name) == [b"sequence"]
 
 
 def queue_keys(client: Any, name: str) -> list[bytes]:
@@ -90,7 +91,7 @@ def test_waiting_consumers_are_served_in_order(
     queue = getattr(client, kind)(name)
     for i in range(3):
         queue.put(str(i))
-        assert waiting[i].result(5) == b"%d" % i
+        assert waiting[i].result(30) == b"%d" % i
 
 
 def test_entry_is_redelivered_when_its_consumer_crashes(
@@ -108,7 +109,7 @@ def test_entry_is_redelivered_when_its_consumer_crashes(
     waiting = spawn(theirs.get)
     until(lambda: len(theirs.contenders()) == 2)
     other.lease_revoke(queue.lease.id)
-    assert waiting.result(5) == b"first"
+    assert waiting.result(30) == b"first"
     assert theirs.fencing_token > before
     assert not client.txn().when(guard).commit().succeeded
     # The stalled consumer cannot consume an entry that another consumer now holds.
@@ -127,10 +128,11 @@ def test_entry_is_redelivered_when_its_consumer_crashes(
     assert (queue.size(), queue.get(timeout=0)) == (0, None)
 
 
-def test_supplied_lease_is_not_revoked(client: Any, name: str) -> None:
+def test_supplied_lease_is_not_revoked(clock: Clock, client: Any, name: str) -> None:
     with client.lease(30) as lease:
         for queue in (client.queue(name, lease=lease), client.locking_queue(name, lease=lease)):
-            assert queue.get(timeout=0.02) is None
+            with clock.skipping(1):
+                assert queue.get(timeout=1) is None
             queue.put("v")
             assert queue.get(timeout=1) == b"v"
         queue.release()

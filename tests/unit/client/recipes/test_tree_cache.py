@@ -10,10 +10,11 @@ import pytest
 from kvstore.client import Client, KvError, Put, TreeChange, TreeEvent
 from kvstore.client.recipes import Tree
 from kvstore.client.values import Event, EventType, KeyValue
+from tests.support.clock import Clock
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 
 
-def test_cache_tracks_changes(client: Any, other: Any, name: str) -> None:
+def test_cache_tracks_changes(clock: Clock, client: Any, other: Any, name: str) -> None:
     events: list[TreeEvent] = []
     other.put(f"{name}/a/1", "x")
     other.put(f"{name}-elsewhere", "")
@@ -31,7 +32,8 @@ def test_cache_tracks_changes(client: Any, other: Any, name: str) -> None:
         assert cache.children(name) == (b"a",)
         assert cache.children(f"{name}/a/") == (b"1", b"2")
         assert len(cache) == 2
-        assert not cache.wait_for(lambda known: False, timeout=0.01)
+        with clock.expiring(1):
+            assert not cache.wait_for(lambda known: False, timeout=1)
     observed = [(each.change, each.key.decode().removeprefix(f"{name}/")) for each in events]
     assert observed == [
         (TreeChange.ADDED, "a/1"),
@@ -117,8 +119,8 @@ def test_wait_for_returns_false_when_cache_closes(client: Any, spawn: Spawn, nam
     with client.tree_cache(name) as cache:
         called = threading.Event()
         waiting = spawn(cache.wait_for, lambda _: called.set())
-        assert called.wait(5)
-    assert waiting.result(5) is False
+        assert called.wait(30)
+    assert waiting.result(30) is False
 
 
 def test_deleting_an_unknown_key_produces_no_event() -> None:

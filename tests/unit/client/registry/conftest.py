@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from kvstore.client import Client
+from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
 
 
@@ -18,6 +20,13 @@ def fake() -> Iterator[FakeRegistry]:
 
 
 @pytest.fixture
-def client(fake: FakeRegistry) -> Iterator[Client]:
+def client(clock: Clock, fake: FakeRegistry) -> Iterator[Client]:
     with Client(fake.endpoint) as client:
         yield client
+
+
+@pytest.fixture
+def either_client(fake: FakeRegistry, client_type: Any) -> Iterator[Any]:
+    client = client_type(fake.endpoint)
+    yield client
+    client.close()

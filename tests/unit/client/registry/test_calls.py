@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, InvalidRequestError, NotSupportedError
 from kvstore.client.registry import Instance, Status
+from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
 from tests.unit.client.registry.helpers import put
 
@@ -47,7 +48,7 @@ def test_heartbeats_over_a_stream(client: Client) -> None:
     assert [each.ttl_s for each in results] == [(10,), (10, 0)]
 
 
-def test_watch_delivers_snapshot_then_changes(client: Client) -> None:
+def test_watch_delivers_snapshot_then_changes(clock: Clock, client: Client) -> None:
     client.registry.register_instance(ONE)
     with client.registry.watch("payment") as watch:
         first = next(watch)
@@ -56,17 +57,18 @@ def test_watch_delivers_snapshot_then_changes(client: Client) -> None:
         client.registry.deregister("payment", "a")
         (event,) = next(watch).events
         assert (event.event, event.left, event.instance.id) == ("deregistered", True, "a")
-        assert watch.get(0.01) is None
+        with clock.expiring(1):
+            assert watch.get(1) is None
 
 
-def test_watch_resumes_after_outage(fake: FakeRegistry, client: Client) -> None:
+def test_watch_resumes_after_outage(clock: Clock, fake: FakeRegistry, client: Client) -> None:
     with client.registry.watch("payment") as watch:
         assert next(watch).is_snapshot
         fake.stop()
         put(fake, "b")
         fake.start()
-        update = watch.get(10)
-        assert update is not None
+        with clock.skipping(2):
+            update = next(watch)
         assert [event.instance.id for event in update.events] == ["b"]
         assert fake.watches_opened[-1].after_revision == 1
 

@@ -13,6 +13,7 @@ from kvstore.client.registry import (
     Update,
 )
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
+from tests.support.clock import Clock
 
 
 class Channel:
@@ -27,13 +28,6 @@ class Channel:
 class AwaitedChannel(Channel):
     async def close(self) -> None:  # type: ignore[override]
         self.closed = True
-
-
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
 
 
 def instance(id: str, created: int = 1) -> Instance:

@@ -23,7 +23,8 @@ from kvstore.client.registry.failures import status_of
 from kvstore.client.registry.limits import FAILOVER_SENDS_MAX, PROBE_INTERVAL_MAX_S
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from kvstore.pb import mesh_pb2
-from tests.unit.client.registry.test_channels import Clock, instance, set_instances
+from tests.support.clock import Clock
+from tests.unit.client.registry.test_channels import instance, set_instances
 from tests.unit.client.registry.test_resilience import ResponseError, Rpc
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")

@@ -20,18 +20,8 @@ from kvstore.client.registry import (
     deadline,
     judge,
 )
-from tests.support.event_loops import SimulatedLoop
+from tests.support.clock import Clock
 from tests.support.time_limits import until
-
-
-class Clock:
-    now = 100.0
-
-    def __call__(self) -> float:
-        return self.now
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
 
 
 def run_in_simulated_time(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
@@ -126,12 +116,15 @@ def test_threads_and_loops_share_a_bulkhead() -> None:
 
 
 def test_waits_are_limited_by_the_deadline() -> None:
-    bulkhead, limiter = Bulkhead(1, wait_s=30.0), RateLimiter(0.1, wait_s=30.0)
-    with bulkhead.permit(), limiter.permit(), deadline(0.01):
+    clock = Clock()
+    bulkhead = Bulkhead(1, wait_s=3600.0, clock=clock)
+    limiter = RateLimiter(0.1, wait_s=30.0, clock=clock)
+    with bulkhead.permit(), limiter.permit(), deadline(0.01, clock=clock):
         with pytest.raises(RateLimitedError), limiter.permit():
             pass
         with pytest.raises(BulkheadFullError), bulkhead.permit():
             pass
+        clock.advance(0.01)
         with pytest.raises(DeadlineError), bulkhead.permit():
             pass
 
@@ -140,8 +133,8 @@ def test_waits_are_limited_by_the_deadline() -> None:
 
 
 def test_calls_are_spaced_evenly_after_a_burst() -> None:
-    clock = Clock()
-    limiter = RateLimiter(10, burst=3, wait_s=1.0, clock=clock, sleep=clock.sleep)
+    clock = Clock(100.0)
+    limiter = RateLimiter(10, burst=3, wait_s=1.0, clock=clock, sleep=clock.advance)
     times = []
     for _ in range(6):
         with limiter.permit():
@@ -153,7 +146,7 @@ def test_calls_are_spaced_evenly_after_a_burst() -> None:
 
 
 def test_rate_limit_error_has_retry_after() -> None:
-    clock = Clock()
+    clock = Clock(100.0)
     limiter = RateLimiter(2, "mail", clock=clock)
     with limiter.permit():
         pass

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
-from kvstore.client import AsyncClient, Client, InvalidRequestError, KvError, UnavailableError
+from kvstore.client import Client, InvalidRequestError, KvError, UnavailableError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.registry import RegistrationState, Status
 from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
 from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
 from tests.support.builds import environment
+from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
-from tests.support.time_limits import failure, until
+from tests.support.time_limits import until
 
 ROOT = Path(__file__).parents[4]
 
@@ -51,9 +51,13 @@ def test_invalid_registration_raises_and_starts_no_heartbeats(
     assert not [t for t in threading.enumerate() if t.name == "kvstore-heartbeat"]
 
 
-def test_heartbeats_of_a_client_are_batched(fake: FakeRegistry, client: Client) -> None:
+def test_heartbeats_of_a_client_are_batched(
+    clock: Clock, fake: FakeRegistry, client: Client
+) -> None:
     kept = [client.registry.register("payment", port=n, ttl=1) for n in range(1, 6)]
-    until(lambda: any(len(beat) == 5 for beat in fake.heartbeats))
+    with clock.skipping(1):
+        until(lambda: fake.heartbeats)
+    assert len(fake.heartbeats[0]) == 5
     for each in kept:
         each.close()
     assert not fake.instances
@@ -61,18 +65,20 @@ def test_heartbeats_of_a_client_are_batched(fake: FakeRegistry, client: Client) 
 
 
 def test_expired_instance_is_registered_again_with_same_id(
-    fake: FakeRegistry, client: Client
+    clock: Clock, fake: FakeRegistry, either_client: Any
 ) -> None:
-    registration = client.registry.register("payment", port=1, ttl=1)
-    registration.set_status(Status.DEGRADED, "half of the disks")
-    fake.remove(registration.id, "expired")
-    until(lambda: registration.id in fake.instances)
-    until(lambda: registration.state is RegistrationState.REGISTERED)
-    assert fake.instances[registration.id].reported == 3
+    with either_client.registry.register("payment", port=1, ttl=1) as registration:
+        registration.set_status(Status.DEGRADED, "half of the disks")
+        fake.remove(registration.id, "expired")
+        with clock.skipping(1):
+            until(lambda: registration.id in fake.instances)
+            until(lambda: registration.state is RegistrationState.REGISTERED)
+        assert fake.instances[registration.id].reported == 3
+    assert not fake.instances
 
 
 def test_heartbeats_survive_failure_to_start_a_thread(
-    fake: FakeRegistry, client: Client, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, fake: FakeRegistry, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registration = client.registry.register("payment", port=1, ttl=1)
 
@@ -85,23 +91,26 @@ def test_heartbeats_survive_failure_to_start_a_thread(
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         fake.remove(registration.id, "expired")
-        until(lambda: "cannot start a thread" in str(registration.last_error))
-    until(lambda: registration.id in fake.instances)
+        with clock.skipping(10):
+            until(lambda: "cannot start a thread" in str(registration.last_error))
+    with clock.skipping(10):
+        until(lambda: registration.id in fake.instances)
 
 
 def test_registration_reports_and_survives_an_outage(
-    fake: FakeRegistry, client: Client, caplog: pytest.LogCaptureFixture
+    clock: Clock, fake: FakeRegistry, either_client: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "kvstore.client")
-    registration = client.registry.register("payment", port=1, ttl=2)
+    registration = either_client.registry.register("payment", port=1, ttl=2)
     fake.stop()
-    until(lambda: registration.state is RegistrationState.LATE)
-    assert isinstance(registration.last_error, KvError)
-    with pytest.raises(KvError):
-        registration.set_status(Status.DRAINING, timeout=0.2)
-    assert registration.state is RegistrationState.REGISTERING
-    fake.start()
-    until(lambda: registration.state is RegistrationState.REGISTERED)
+    with clock.skipping(10):
+        until(lambda: registration.state is RegistrationState.LATE)
+        assert isinstance(registration.last_error, KvError)
+        with pytest.raises(KvError):
+            registration.set_status(Status.DRAINING, timeout=0.2)
+        assert registration.state is RegistrationState.REGISTERING
+        fake.start()
+        until(lambda: registration.state is RegistrationState.REGISTERED)
     assert registration.last_error is None
     assert fake.instances[registration.id].reported == 4
     warnings = [r for r in caplog.records if r.levelno == logging.WARNING]
@@ -109,21 +118,19 @@ def test_registration_reports_and_survives_an_outage(
 
 
 def test_optional_registration_succeeds_once_cluster_starts(
-    fake: FakeRegistry, client: Client
+    clock: Clock, fake: FakeRegistry, client: Client
 ) -> None:
     fake.stop()
-
-    def register(timeout_s: float) -> None:
-        client.registry.register("payment", port=1, address="h", timeout=timeout_s)
-
-    failure(register, UnavailableError)
-    registration = client.registry.register(
-        "payment", port=1, address="h", required=False, timeout=0.2
-    )
-    assert registration.state is RegistrationState.REGISTERING
-    assert registration.last_error is not None
-    fake.start()
-    until(lambda: registration.id in fake.instances)
+    with clock.skipping(10):
+        with pytest.raises(UnavailableError):
+            client.registry.register("payment", port=1, address="h", timeout=0.2)
+        registration = client.registry.register(
+            "payment", port=1, address="h", required=False, timeout=0.2
+        )
+        assert registration.state is RegistrationState.REGISTERING
+        assert registration.last_error is not None
+        fake.start()
+        until(lambda: registration.id in fake.instances)
 
 
 def test_signal_handler_can_deregister_during_another_call(
@@ -144,24 +151,26 @@ def test_signal_handler_can_deregister_during_another_call(
     assert not fake.instances
 
 
-def test_deregister_does_not_fail_over_while_waiting(fake: FakeRegistry) -> None:
+def test_deregister_does_not_fail_over_while_waiting(clock: Clock, fake: FakeRegistry) -> None:
     """A retry on another member would find no instance and return without waiting."""
     with Client([fake.endpoint, f"http://{fake.endpoint}"]) as client:
         registration = client.registry.register("payment", port=1)
         fake.change(lambda: fake.subscribers.add("slow"))
-        done = registration.deregister(wait=1, timeout=1.5)
+        with clock.skipping(1.5):
+            done = registration.deregister(wait=1, timeout=1.5)
         assert done.existed
         assert done.acknowledged is not None
         assert not done.acknowledged.complete
 
 
 def test_close_does_not_raise_when_cluster_is_unreachable(
-    fake: FakeRegistry, caplog: pytest.LogCaptureFixture
+    clock: Clock, fake: FakeRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(fake.endpoint, timeout=0.2) as client:
         registration = client.registry.register("payment", port=1, timeout=10)
         fake.stop()
-        registration.close()
+        with clock.skipping(0.2):
+            registration.close()
         assert registration.last_error is not None
     assert "failed to deregister" in caplog.text
 
@@ -171,29 +180,6 @@ def test_closing_the_client_stops_heartbeats_without_deregistering(fake: FakeReg
         registration = client.registry.register("payment", port=1)
     assert registration.state is RegistrationState.ENDED
     assert registration.id in fake.instances
-
-
-def test_asyncio(fake: FakeRegistry) -> None:
-    async def wait(condition: Callable[[], object]) -> None:
-        await asyncio.to_thread(until, condition)
-
-    async def main() -> None:
-        async with AsyncClient(fake.endpoint) as client:
-            async with client.registry.register("payment", port=1, ttl=1) as registration:
-                await registration.set_status(Status.DEGRADED)
-                fake.remove(registration.id)
-                await wait(lambda: registration.id in fake.instances)
-                fake.stop()
-                await wait(lambda: registration.state is not RegistrationState.REGISTERED)
-                fake.start()
-                await wait(lambda: registration.state is RegistrationState.REGISTERED)
-            assert not fake.instances
-            second = await client.registry.register("payment", port=2)
-            assert second.instance.port == 2
-        left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
-        assert not left
-
-    asyncio.run(asyncio.wait_for(main(), 100))
 
 
 BLOCKING = """
@@ -409,42 +395,20 @@ def test_registration_in_flight_is_not_scheduled_again() -> None:
     assert not schedule.tried(lost)
 
 
-def _lose_all(fake: FakeRegistry, kept: str) -> None:
-    """Expires all instances except `kept` and checks that slow registrations block no heartbeat."""
-    fake.busy = True
-    for id_ in list(fake.instances):
-        if id_ != kept:
-            fake.remove(id_, "expired")
-    until(lambda: fake.registering == CONCURRENT_REGISTRATIONS)
-    heartbeats_before = len(fake.heartbeats)
-    until(lambda: len(fake.heartbeats) >= heartbeats_before + 3)
-    assert fake.registering == CONCURRENT_REGISTRATIONS
-    fake.change(lambda: setattr(fake, "busy", False))
-
-
 def test_concurrent_reregistrations_do_not_delay_heartbeats(
-    fake: FakeRegistry, client: Client
+    clock: Clock, fake: FakeRegistry, either_client: Any
 ) -> None:
-    count = CONCURRENT_REGISTRATIONS + 5
-    kept = [client.registry.register("payment", port=n, ttl=1) for n in range(1, count + 1)]
-    _lose_all(fake, kept[0].id)
-    until(lambda: len(fake.instances) == count)
-    until(lambda: all(each.state is RegistrationState.REGISTERED for each in kept))
-    assert [each.name.id for each in fake.registered].count(kept[0].id) == 1
-
-
-def test_concurrent_reregistrations_do_not_delay_heartbeats_with_asyncio(
-    fake: FakeRegistry,
-) -> None:
-    async def main() -> None:
-        count = CONCURRENT_REGISTRATIONS + 5
-        async with AsyncClient(fake.endpoint) as client:
-            kept = [
-                await client.registry.register("payment", port=n, ttl=1)
-                for n in range(1, count + 1)
-            ]
-            await asyncio.to_thread(_lose_all, fake, kept[0].id)
-            await asyncio.to_thread(until, lambda: len(fake.instances) == count)
-            assert [each.name.id for each in fake.registered].count(kept[0].id) == 1
-
-    asyncio.run(main())
+    count, registry = CONCURRENT_REGISTRATIONS + 5, either_client.registry
+    kept, *lost = [registry.register("payment", port=n, ttl=1) for n in range(1, count + 1)]
+    fake.busy = True
+    for each in lost:
+        fake.remove(each.id, "expired")
+    with clock.skipping(10):
+        until(lambda: fake.registering == CONCURRENT_REGISTRATIONS)
+        heartbeats_before = len(fake.heartbeats)
+        until(lambda: len(fake.heartbeats) >= heartbeats_before + 3)
+        assert fake.registering == CONCURRENT_REGISTRATIONS
+        fake.change(lambda: setattr(fake, "busy", False))
+        until(lambda: len(fake.instances) == count)
+        until(lambda: all(each.state is RegistrationState.REGISTERED for each in lost))
+    assert [each.name.id for each in fake.registered].count(kept.id) == 1

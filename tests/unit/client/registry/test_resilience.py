@@ -32,13 +32,7 @@ from kvstore.client.registry import (
     judge,
     timeout_s,
 )
-
-
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.clock import Clock
 
 
 def fail(outliers: Outliers, id: str, times: int) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 
@@ -32,7 +31,10 @@ from kvstore.client.registry import (
     convert,
     timeout_s,
 )
+from kvstore.client.registry.limits import BEHIND_ROUNDS
+from kvstore.client.threads import join_threads
 from kvstore.pb import registry_pb2 as pb
+from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
 from tests.support.time_limits import until
 from tests.unit.client.registry.helpers import put
@@ -86,7 +88,7 @@ def test_instance_is_not_picked_after_deregister_returns(
 
 
 def test_resolver_serves_stale_cache_during_outage_and_recovers(
-    fake: FakeRegistry, resolver: Resolver
+    clock: Clock, fake: FakeRegistry, resolver: Resolver
 ) -> None:
     assert not resolver.stale
     fake.stop()
@@ -96,14 +98,16 @@ def test_resolver_serves_stale_cache_during_outage_and_recovers(
     assert resolver.pick().id in "abc"
     fake.remove("a")
     fake.start()
-    until(lambda: not resolver.stale)
+    with clock.skipping(2):
+        until(lambda: not resolver.stale)
     assert ids(resolver) == ["b", "c"]
     assert fake.watches_opened[-1].after_revision == 4
     fake.stop()
     fake.remove("b")
     fake.retains_deltas = False
     fake.start()
-    until(lambda: ids(resolver) == ["c"])
+    with clock.skipping(2):
+        until(lambda: ids(resolver) == ["c"])
 
 
 def test_member_without_leader_marks_cache_stale(fake: FakeRegistry, resolver: Resolver) -> None:
@@ -114,20 +118,20 @@ def test_member_without_leader_marks_cache_stale(fake: FakeRegistry, resolver: R
 
 
 def test_older_revision_is_accepted_only_after_repeated_attempts(
-    fake: FakeRegistry, resolver: Resolver
+    clock: Clock, fake: FakeRegistry, resolver: Resolver
 ) -> None:
     fake.stop()
     fake.retains_deltas = False
     fake.revision = 2
     fake.instances.pop("a")
     fake.start()
-    until(lambda: len(fake.watches_opened) >= 4)
-    assert ids(resolver) == ["a", "b", "c"]
-    until(lambda: ids(resolver) == ["b", "c"])
+    with clock.skipping(2):
+        until(lambda: ids(resolver) == ["b", "c"])
+    assert [each.after_revision for each in fake.watches_opened] == [0, *[4] * BEHIND_ROUNDS, 0]
 
 
 def test_lagging_member_is_ignored_but_restored_cluster_is_accepted(
-    fake: FakeRegistry, resolver: Resolver, caplog: pytest.LogCaptureFixture
+    clock: Clock, fake: FakeRegistry, resolver: Resolver, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen = fake.revision
     fake.stop()
@@ -135,12 +139,15 @@ def test_lagging_member_is_ignored_but_restored_cluster_is_accepted(
     fake.retains_deltas = False
     fake.instances.pop("a")
     fake.start()
-    until(lambda: len(fake.watches_opened) >= 3)
+    while len(fake.watches_opened) < 3:
+        clock.skip(2)
+        until(clock.is_waiting, "the watch backs off")
     assert fake.watches_opened[-1].after_revision == seen
     assert ids(resolver) == ["a", "b", "c"]
     fake.cluster_revision = 2
-    until(lambda: ids(resolver) == ["b", "c"])
-    assert fake.watches_opened[-1].after_revision == 0
+    with clock.skipping(2):
+        until(lambda: ids(resolver) == ["b", "c"])
+    assert [each.after_revision for each in fake.watches_opened] == [0, seen, seen, 0]
     assert "restored from a backup" in caplog.text
 
 
@@ -163,26 +170,31 @@ def test_asyncio_watch_detects_restored_cluster(fake: FakeRegistry) -> None:
 
 
 def test_different_cluster_id_is_accepted_immediately(
-    fake: FakeRegistry, resolver: Resolver
+    clock: Clock, fake: FakeRegistry, resolver: Resolver
 ) -> None:
     fake.stop()
     fake.retains_deltas = False
     fake.cluster_id, fake.revision = 8, 1
     fake.instances.clear()
     fake.start()
-    until(lambda: not ids(resolver))
+    with clock.skipping(2):
+        until(lambda: not ids(resolver))
+    assert len(fake.watches_opened) == 2
 
 
-def test_wait_ready_timeout_includes_last_error(fake: FakeRegistry, client: Client) -> None:
+def test_wait_ready_timeout_includes_last_error(
+    clock: Clock, fake: FakeRegistry, client: Client
+) -> None:
     fake.fail["Watch"] = (grpc.StatusCode.NOT_FOUND, "there is no namespace shop")
     with client.registry.resolver("payment", namespace="shop") as resolver:
         with pytest.raises(NoInstanceError, match="no response from the registry"):
             resolver.pick()
         until(lambda: resolver.last_error)
-        with pytest.raises(DeadlineError, match="no namespace shop"):
-            resolver.wait_ready(0.05)
+        with clock.expiring(5), pytest.raises(DeadlineError, match="no namespace shop"):
+            resolver.wait_ready(5)
         del fake.fail["Watch"]
-        resolver.wait_ready(5)
+        with clock.skipping(2):
+            resolver.wait_ready(5)
 
 
 def test_selection_falls_back_to_all_instances_if_none_is_healthy(
@@ -251,36 +263,33 @@ def test_caller_error_or_expired_deadline_stops_retries(resolver: Resolver) -> N
 
 
 def test_work_sees_the_remaining_time(resolver: Resolver) -> None:
-    left = resolver.call(lambda _: timeout_s(), timeout=5.0)
-    assert left is not None
-    assert 4.0 < left <= 5.0
-    short = resolver.call(lambda _: timeout_s(), timeout=5.0, retry=RetryPolicy(attempt_s=0.5))
-    assert short is not None
-    assert short <= 0.5
+    assert resolver.call(lambda _: timeout_s(), timeout=5.0) == 5.0
+    assert (
+        resolver.call(lambda _: timeout_s(), timeout=5.0, retry=RetryPolicy(attempt_s=0.5)) == 0.5
+    )
     assert resolver.call(lambda _: timeout_s()) is None
 
 
 def test_waiting_for_mesh_policy_counts_toward_the_timeout(
-    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ready_at: list[float] = []
-
     def wait_ready(timeout: float) -> None:
-        assert timeout <= 5.0
-        time.sleep(0.1)
-        ready_at.append(time.monotonic())
+        assert timeout == 4.0
+        clock.advance(1)
+        resolver._awaiting_policy = False
 
     resolver._awaiting_policy = True
     monkeypatch.setattr(resolver, "wait_ready", wait_ready)
-    now, left = resolver.call(lambda _: (time.monotonic(), timeout_s()), timeout=5.0)
-    assert left is not None
-    assert now + left < ready_at[0] + 5.0
+    assert resolver.call(lambda _: timeout_s(), timeout=4.0) == 3.0
 
 
-def test_timeout_names_the_missing_mesh_policy(resolver: Resolver) -> None:
+def test_timeout_names_the_missing_mesh_policy(clock: Clock, resolver: Resolver) -> None:
     resolver.wait_ready(30)._awaiting_policy = True
-    with pytest.raises(DeadlineError, match="no mesh policy from the cluster yet"):
-        resolver.wait_ready(0.01)
+    with (
+        clock.expiring(5),
+        pytest.raises(DeadlineError, match="no mesh policy from the cluster yet"),
+    ):
+        resolver.wait_ready(5)
 
 
 def test_failing_instance_is_ejected(fake: FakeRegistry, client: Client) -> None:
@@ -345,9 +354,11 @@ def test_failing_callback_does_not_stop_updates(
     until(lambda: "on_change" in caplog.text)
 
 
-def test_client_close_stops_resolver_threads(fake: FakeRegistry) -> None:
-    with Client(fake.endpoint) as client:
-        resolver = client.registry.resolver("payment").wait_ready(5)
+def test_client_close_stops_resolver_threads(
+    client: Client, resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(join_threads, "__defaults__", (30.0,))  # a thread is joined in real time
+    client.close()
     assert resolver.stale
     assert not [t for t in threading.enumerate() if t.name.startswith("kvstore")]
 
