@@ -6,10 +6,13 @@ import socket
 import ssl
 import struct
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
+
+from tests.support.servers import free_ports
 
 __all__ = ("Backend", "Received")
 
@@ -35,8 +38,10 @@ class Backend(ThreadingHTTPServer):
         port: int = 0,
     ) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        super().__init__((host, port), _Handler)
+        super().__init__((host, port or free_ports(1)[0]), _Handler)
         self.behavior = behavior
+        self.on_stall: Callable[[], object] = lambda: None
+        """Called when a request hangs, and before a slow body is sent."""
         self.tls = tls
         self.received: list[Received] = []
         self.connections = 0
@@ -87,6 +92,7 @@ class _Handler(BaseHTTPRequestHandler):
         if behavior in ("drop", "reset", "hang"):
             self.close_connection = True
             if behavior == "hang":
+                self.server.on_stall()
                 self.rfile.read()
             return
         status = {"endless 503": 503, "slow body": 200, "no body": 200}.get(behavior, behavior)
@@ -104,7 +110,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         if behavior == "slow body":
-            threading.Event().wait(0.3)
+            self.server.on_stall()
         self.wfile.write(body)
 
     do_GET = do_POST = do_PUT = respond  # noqa: N815

@@ -17,6 +17,7 @@ from kvstore.client import AsyncClient, Client
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport, ServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
+from tests.support.clock import Clock
 
 __all__ = ("Aiohttp", "AsyncHttpx", "Httpx", "Reply", "Requests")
 
@@ -44,9 +45,10 @@ class Httpx:
     connect_error: Any = httpx.ConnectError
     connect_timeout: Any = httpx.ConnectTimeout
     dropped: Any = httpx.RemoteProtocolError
+    truncated: Any = httpx.RemoteProtocolError
     timed_out: Any = httpx.ReadTimeout
 
-    def __init__(self, endpoint: str, ca: Path | None = None, **options: Any) -> None:
+    def __init__(self, clock: Clock, endpoint: str, ca: Path | None = None, **options: Any) -> None:
         transport = ServiceTransport(lambda: Client(endpoint), verify=_context(ca), **options)
         self.session = httpx.Client(transport=transport, follow_redirects=True)
 
@@ -63,9 +65,10 @@ class Httpx:
 class Requests(Httpx):
     connect_error = dropped = requests.ConnectionError
     connect_timeout = requests.ConnectTimeout
+    truncated = requests.exceptions.ChunkedEncodingError
     timed_out = requests.ReadTimeout
 
-    def __init__(self, endpoint: str, ca: Path | None = None, **options: Any) -> None:
+    def __init__(self, clock: Clock, endpoint: str, ca: Path | None = None, **options: Any) -> None:
         self.session = ServiceAdapter(lambda: Client(endpoint), **options).mount(requests.Session())
         self.verify = str(ca) if ca else True
 
@@ -78,8 +81,8 @@ class Requests(Httpx):
 
 
 class AsyncHttpx(Httpx):
-    def __init__(self, endpoint: str, ca: Path | None = None, **options: Any) -> None:
-        self.runner = asyncio.Runner()
+    def __init__(self, clock: Clock, endpoint: str, ca: Path | None = None, **options: Any) -> None:
+        self.runner = asyncio.Runner(loop_factory=clock.new_loop)
         self.runner.run(self.open(lambda: AsyncClient(endpoint), _context(ca), options))
 
     async def open(self, client, context, options) -> None:
@@ -108,6 +111,7 @@ class Aiohttp(AsyncHttpx):
     connect_error = aiohttp.ClientConnectionError
     connect_timeout = aiohttp.ConnectionTimeoutError
     dropped = aiohttp.ServerDisconnectedError
+    truncated = aiohttp.ClientPayloadError
     timed_out = TimeoutError
 
     async def open(self, client, context, options) -> None:

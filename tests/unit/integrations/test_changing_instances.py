@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import socket
-import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,17 +18,25 @@ import pytest
 import requests
 
 from kvstore.client import AsyncClient, Client, ClientClosedError
-from kvstore.client.registry import CircuitBreaker, RetryPolicy, Status, liveness
+from kvstore.client.registry import (
+    CircuitBreaker,
+    RetryPolicy,
+    RoundRobin,
+    Status,
+    stubs,
+    timeout_s,
+)
 from kvstore.integrations import services
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
 from kvstore.integrations.services import Service
-from tests.support.time_limits import until, within_s
+from tests.support.clock import Clock, clock
+from tests.support.fake_registry import FakeRegistry
+from tests.support.time_limits import until
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
 from tests.unit.integrations.test_http_clients import (
-    FAST,
     URL,
     InOrder,
     Site,
@@ -40,7 +46,7 @@ from tests.unit.integrations.test_http_clients import (
     succeeds,
 )
 
-__all__ = ("registry", "site")
+__all__ = ("clock", "registry", "site")
 
 LIBRARIES = (Httpx, AsyncHttpx, Requests, Aiohttp)
 DEATHS = ("refuse", "reset", "hang", "black hole")
@@ -71,86 +77,77 @@ def dead(site: Site, backends: list[Backend], index: int, death: str) -> Iterato
     backends[index].received[:0] = backend.received
 
 
+class WaitsForStuck(RoundRobin):
+    """Lets time pass only during attempts on the instances in `stuck`."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(lambda: 0.0)
+        self.clock, self.stuck, self.attempt = clock, set(), ExitStack()
+
+    def began(self, id: str) -> None:
+        if id in self.stuck:
+            self.attempt.enter_context(self.clock.skipping(5))
+
+    def ended(self, id: str) -> None:
+        self.attempt.close()
+
+
 class Traffic:
-    """Sends GETs and numbered POSTs through one library until it is stopped."""
+    """Sends GETs, which must succeed, and numbered POSTs."""
 
-    def __init__(self, caller, numbers: Iterator[int]) -> None:
-        self.caller, self.numbers = caller, numbers
-        self.served_by: list[int] = []
-        self.failed_gets: list[object] = []
+    def __init__(self, caller, clock: Clock) -> None:
+        self.caller, self.clock, self.numbers = caller, clock, itertools.count(1)
         self.failed_posts = 0
-        self.stopped = threading.Event()
-        self.timeout = timeout = within_s(0.1)
+        self.timeout = 1
         if isinstance(caller, Aiohttp):
-            self.timeout = aiohttp.ClientTimeout(sock_connect=timeout, sock_read=timeout)
+            self.timeout = aiohttp.ClientTimeout(sock_connect=1, sock_read=1)
 
-    def run(self) -> None:
-        while not self.stopped.wait(0.005):
-            number = next(self.numbers)
-            post = number % 5 == 0
-            try:
-                reply = self.caller.send(
-                    "POST" if post else "GET", URL, b"%d" % number, timeout=self.timeout
-                )
-                self.served_by.append(int(reply.text))
-            except Exception as error:
-                self.failed_posts += post
-                self.failed_gets += [] if post else [error]
+    def send(self) -> int | None:
+        """Returns the port that has responded."""
+        self.clock.advance(1)
+        number = next(self.numbers)
+        method = "GET" if number % 4 else "POST"
+        try:
+            return int(self.caller.send(method, URL, b"%d" % number, timeout=self.timeout).text)
+        except Exception:
+            if method == "GET":
+                raise
+            self.failed_posts += 1
+            return None
+
+    def reaches(self, expected: list[Backend]) -> None:
+        missing = {each.port for each in expected}
+        until(lambda: missing.discard(self.send()) or not missing, "traffic reaches all")
 
 
+@every_library
 @pytest.mark.parametrize(
     "deaths",
     [DEATHS, *(pytest.param((each,) * 4, marks=pytest.mark.slow) for each in DEATHS)],
     ids=["mixed", *DEATHS],
 )
 def test_no_retryable_request_fails_while_one_instance_is_alive(
-    site: Site, deaths, monkeypatch
+    site: Site, clock: Clock, library, deaths
 ) -> None:
-    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 0.25)
-    backends = [site.add() for _ in range(5)]
-    numbers = itertools.count()
-    traffic = [Traffic(site.open(library), numbers) for library in LIBRARIES]
-    for each in traffic:
-        each.caller.send("GET", URL)
+    backends, balancer = [site.add() for _ in range(5)], WaitsForStuck(clock)
+    traffic = Traffic(site.open(library, services={"payment": Service(balancer=balancer)}), clock)
+    traffic.reaches(backends)
+    with ExitStack() as outage:
+        for index, death in enumerate(deaths):
+            outage.enter_context(dead(site, backends, index, death))
+        balancer.stuck = {str(i) for i, each in enumerate(deaths) if each in ("hang", "black hole")}
+        assert {traffic.send() for _ in range(8)} - {None} == {backends[4].port}
+        balancer.stuck = set()
+    backends.append(site.add())
+    traffic.reaches(backends)
+    with ThreadPoolExecutor(1) as thread:  # an asyncio client acknowledges only while it runs
+        leaving = thread.submit(site.registrations[4].deregister, wait=60)
+        until(lambda: traffic.send() and leaving.done(), "the removal is acknowledged")
+    assert backends[4].port not in {traffic.send() for _ in backends}
 
-    def reaches(expected: list[Backend], requests: int = 10) -> None:
-        ports = {each.port for each in expected}
-        for each, start in [(each, len(each.served_by)) for each in traffic]:
-            until(lambda e=each, s=start: ports <= set(e.served_by[s:]), "traffic reaches all")
-            until(lambda e=each, s=start: len(e.served_by) >= s + requests, "traffic flows")
-
-    with ThreadPoolExecutor(len(traffic)) as threads, ExitStack() as stop:
-        for each in traffic:
-            threads.submit(each.run)
-            stop.callback(each.stopped.set)
-        reaches(backends)
-        with ExitStack() as outage:
-            for index, death in enumerate(deaths):
-                outage.enter_context(dead(site, backends, index, death))
-            reaches(backends[4:], requests=5)
-        backends.append(site.add())
-        reaches(backends)
-        site.registrations[4].deregister(wait=within_s(1))
-        reaches(backends[5:], requests=2)  # lets requests in flight finish
-        before = len(backends[4].received)
-        reaches(backends[:4])
-        assert len(backends[4].received) == before, "requests went to a deregistered instance"
-
-    assert [each.failed_gets for each in traffic] == [[]] * len(traffic)
     posts = Counter(one.body for each in backends for one in each.received if one.method == "POST")
     assert set(posts.values()) == {1}
-    assert max(each.failed_posts for each in traffic) <= 3 * len(deaths)
-
-
-@pytest.mark.parametrize("library", [Requests, Aiohttp])
-def test_crash_between_headers_and_body_is_retried(site: Site, library) -> None:
-    site.add("no body")
-    good = site.add()
-    caller = site.in_order(library)
-    assert caller.send("GET", URL).text == str(good.port)
-    with pytest.raises((requests.exceptions.ChunkedEncodingError, aiohttp.ClientPayloadError)):
-        caller.send("POST", URL, b"ab")
-    assert [each.method for each in good.received] == ["GET"]
+    assert traffic.failed_posts <= 2
 
 
 def test_small_body_can_still_be_streamed(site: Site) -> None:
@@ -177,63 +174,56 @@ def test_many_refused_connections_need_no_retry_budget(site: Site, library) -> N
     assert len(good.received) == 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("noticed_by", ["cancellation", "transport", "total"])
 def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
-    site: Site, noticed_by: str, monkeypatch
+    site: Site, clock: Clock, noticed_by: str
 ) -> None:
-    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 0.05)
-    hung, _ = [site.add(), site.add()], site.add()
-    limit_s = within_s(0.1)
-    caller = site.open(Aiohttp, timeout=limit_s if noticed_by == "transport" else None)
-    timeout = aiohttp.ClientTimeout(total=limit_s if noticed_by == "total" else None)
+    hung, _ = [site.add("hang"), site.add("hang")], site.add()
+    caller = site.open(Aiohttp, timeout=1 if noticed_by == "transport" else None)
+    timeout = aiohttp.ClientTimeout(total=1 if noticed_by == "total" else None)
     failures = []
 
     async def get() -> str:
+        clock.advance(2)
         try:
-            async with asyncio.timeout(limit_s if noticed_by == "cancellation" else None):
+            async with asyncio.timeout(1 if noticed_by == "cancellation" else None):
                 return (await caller.asend("GET", URL, timeout=timeout)).text
         except TimeoutError as error:
             failures.append(error)
             return ""
 
-    caller.send("GET", URL)
     for each in hung:
-        each.behavior, each.received = "hang", []
+        each.on_stall = partial(clock.skip, 1)
     until(lambda: caller.runner.run(get()) and min(len(each.received) for each in hung) >= 3)
     hung[0].behavior = 200
     until(lambda: caller.runner.run(get()) == str(hung[0].port))
     assert len(failures) == 2
 
 
-@pytest.fixture
-def no_gc_pauses():
-    """Keeps the collection of earlier tests' garbage from using up a short deadline."""
-    gc.disable()
-    yield
-    gc.enable()
-
-
-@pytest.mark.usefixtures("no_gc_pauses")
 @pytest.mark.parametrize(
     ("library", "noticed_by"), [*((each, "transport") for each in LIBRARIES), (Aiohttp, "total")]
 )
 def test_unreachable_instances_leave_time_for_a_reachable_one(
-    site: Site, library, noticed_by: str
+    site: Site, clock: Clock, library, noticed_by: str
 ) -> None:
-    backends, limit_s = [site.add() for _ in range(3)], within_s(0.1)
+    backends, limit_s = [site.add() for _ in range(3)], 3
     caller = site.in_order(library, timeout=limit_s if noticed_by == "transport" else None)
     timeout = aiohttp.ClientTimeout(total=limit_s) if noticed_by == "total" else None
     caller.send("GET", URL, headers={"Connection": "close"})
     with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
-        assert caller.send("POST", URL, b"a", timeout=timeout).text == str(backends[2].port)
+        with clock.expiring(limit_s / 3, limit_s / 3):
+            reply = caller.send("POST", URL, b"a", timeout=timeout)
+        assert reply.text == str(backends[2].port)
     assert [one.body for each in backends for one in each.received] == [b"", b"a"]
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-@pytest.mark.usefixtures("no_gc_pauses")
-def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchronous: bool) -> None:
-    backends, limit_s = [site.add(), site.add()], within_s(0.1)
+def test_unreachable_instances_leave_time_for_a_grpc_call(
+    site: Site, clock: Clock, asynchronous: bool, monkeypatch
+) -> None:
+    backends, limit_s, left_s = [site.add(), site.add()], 0.06, []
+    # gRPC's deadlines are in real time, so the call that must succeed records its own instead.
+    monkeypatch.setattr(stubs, "timeout_s", lambda: left_s.append(timeout_s()))
     handler = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
     threads = site.stack.enter_context(ThreadPoolExecutor(1))
     server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Echo": handler})])
@@ -252,25 +242,30 @@ def test_unreachable_instances_leave_time_for_a_grpc_call(site: Site, asynchrono
 
     with dead(site, backends, 0, "black hole"), dead(site, backends, 1, "black hole"):
         if asynchronous:
-            assert asyncio.run(main()) == b"a"
-            return
-        with (
-            site.client.registry.resolver("payment", balancer=InOrder()) as resolver,
-            resolver.channel() as channel,
-        ):
-            resolver.wait_ready(30)
-            assert channel.unary_unary("/s/Echo")(b"a", timeout=limit_s) == b"a"
+            with (
+                asyncio.Runner(loop_factory=clock.new_loop) as runner,
+                clock.expiring(limit_s / 3, limit_s / 3),
+            ):
+                assert runner.run(main()) == b"a"
+        else:
+            # The blocking channel waits for a connection inside gRPC, unknown to the clock.
+            error = stubs._not_connected
+            monkeypatch.setattr(stubs, "_not_connected", lambda s: clock.advance(s) or error(s))
+            with (
+                site.client.registry.resolver("payment", balancer=InOrder()) as resolver,
+                resolver.channel() as channel,
+            ):
+                resolver.wait_ready(30)
+                assert channel.unary_unary("/s/Echo")(b"a", timeout=limit_s) == b"a"
+    assert left_s == [pytest.approx(limit_s / 3)]
 
 
 @every_library
-def test_one_timeout_is_enough_to_skip_an_instance(site: Site, library, monkeypatch) -> None:
-    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 10)
-    first, _ = site.add(), site.add()
+def test_one_timeout_is_enough_to_skip_an_instance(site: Site, clock: Clock, library) -> None:
+    first, _ = site.add("hang"), site.add()
     caller = site.in_order(library)
-    caller.send("GET", URL)
-    first.behavior = "hang"
-    with pytest.raises(library.timed_out):
-        caller.send("POST", URL, timeout=0.1)
+    with clock.expiring(1, once=lambda: first.received), pytest.raises(library.timed_out):
+        caller.send("POST", URL, timeout=1)
     assert caller.send("POST", URL).status == 200
 
 
@@ -331,10 +326,7 @@ def test_a_failing_path_does_not_block_the_others(site: Site, library) -> None:
 
 
 @every_library
-def test_a_new_instance_ends_the_wait_of_the_default_breaker(
-    site: Site, library, monkeypatch
-) -> None:
-    monkeypatch.setattr(services, "CircuitBreaker", partial(CircuitBreaker, open_s=600))
+def test_a_new_instance_ends_the_wait_of_the_default_breaker(site: Site, library) -> None:
     site.register("127.0.0.1", port=site.closed_port())
     caller = site.open(library, retry=RetryPolicy(attempts=1))
     for number in range(11):
@@ -352,13 +344,12 @@ def test_an_explicit_breaker_counts_every_error_and_waits(site: Site) -> None:
     for _ in range(10):
         caller.send("GET", "http://payment/status/500")
     site.add()
-    site.registrations[0].deregister(wait=within_s(1))
+    site.registrations[0].deregister(wait=30)
     with pytest.raises(httpx.ConnectError, match="circuit"):
         caller.send("GET", URL)
 
 
-def test_sessions_share_an_adapter(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(liveness, "PROBE_INTERVAL_S", 10)
+def test_sessions_share_an_adapter(site: Site) -> None:
     bad, _ = site.add("reset"), site.add()
     clients: list[Client] = []
     adapter = ServiceAdapter(lambda: clients.append(Client(site.endpoint)) or clients[-1])
@@ -434,7 +425,7 @@ def test_name_with_an_underscore_is_a_service_while_it_is_registered(
 ) -> None:
     external, backend = site.backend(), site.backend()
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{external.port}")  # stands in for DNS
-    caller, url = site.open(library, retry=FAST), "http://user_service/"
+    caller, url = site.open(library), "http://user_service/"
     assert caller.send("GET", url).text == str(external.port)
     site.register("127.0.0.1", "user-service", port=backend.port)
     until(lambda: caller.send("GET", url).text == str(backend.port))
@@ -451,8 +442,15 @@ def test_name_with_an_underscore_is_a_service_while_it_is_registered(
     until(lambda: destination() == external.port)
     with pytest.raises(library.connect_error, match="user-service has no healthy"):
         site.open(library, services={"user_service": Service()}).send("GET", url)
-    if library is Httpx:
-        unreachable = site.open(library, f"127.0.0.1:{site.closed_port()}")
-        assert unreachable.send(
-            "GET", url, timeout=httpx.Timeout(30, connect=within_s(0.05))
-        ).text == str(external.port)
+
+
+def test_name_with_an_underscore_goes_to_dns_if_the_registry_is_unresponsive(
+    site: Site, clock: Clock, monkeypatch
+) -> None:
+    external, fake = site.backend(), FakeRegistry()
+    site.stack.callback(fake.stop)
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{external.port}")  # stands in for DNS
+    caller = site.open(Httpx, fake.endpoint)
+    with fake._changed, clock.expiring(1):  # the lock blocks every watch
+        reply = caller.send("GET", "http://user_service/", timeout=httpx.Timeout(30, connect=1))
+    assert reply.text == str(external.port)

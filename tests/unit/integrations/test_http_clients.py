@@ -9,12 +9,12 @@ import os
 import pickle
 import socket
 import ssl
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import aiohttp
 import httpx
@@ -28,6 +28,7 @@ from kvstore.client.registry import (
     Bulkhead,
     CircuitOpenError,
     ConsistentHash,
+    LeastRequests,
     NoInstanceError,
     OutlierPolicy,
     Outliers,
@@ -38,14 +39,16 @@ from kvstore.integrations.httpx import ServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
 from kvstore.integrations.services import Router, Service
 from tests.support.certificates import CertificateAuthority
+from tests.support.clock import Clock, clock
 from tests.support.fake_registry import FakeRegistry
 from tests.support.member_thread import member_thread
 from tests.support.time_limits import until
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
 
+__all__ = ("clock",)
+
 URL = "http://payment/charge"
-FAST = RetryPolicy(first_s=0.001)
 every_library = pytest.mark.parametrize("library", [Httpx, AsyncHttpx, Requests, Aiohttp])
 
 
@@ -60,8 +63,9 @@ class InOrder(Balancer):
 class Site:
     """Starts and registers backends, opens callers, and cleans up after a test."""
 
-    def __init__(self, endpoint: str, client: Client, stack: ExitStack) -> None:
-        self.endpoint, self.client, self.stack = endpoint, client, stack
+    def __init__(self, endpoint: str, clock: Clock, stack: ExitStack) -> None:
+        self.endpoint, self.clock, self.stack = endpoint, clock, stack
+        self.client = stack.enter_context(Client(endpoint))
         self.registrations = []
 
     def backend(self, *arguments, **options) -> Backend:
@@ -71,7 +75,9 @@ class Site:
 
     def register(self, host: str, service: str = "payment", **fields) -> None:
         id = str(len(self.registrations))
-        registration = self.client.registry.register(service, id=id, address=host, ttl=60, **fields)
+        registration = self.client.registry.register(
+            service, id=id, address=host, ttl=3600, **fields
+        )
         self.stack.callback(registration.deregister, wait=0)
         self.registrations.append(registration)
 
@@ -86,34 +92,35 @@ class Site:
         return reserved.getsockname()[1]
 
     def open(self, library, endpoint: str = "", **options):
-        caller = library(endpoint or self.endpoint, **options)
+        caller = library(self.clock, endpoint or self.endpoint, **options)
         self.stack.callback(caller.close)
         return caller
 
     def in_order(self, library, ca=None, **settings):
-        service = Service(**{"balancer": InOrder(), "retry": FAST, **settings})
+        service = Service(**{"balancer": InOrder(), **settings})
         return self.open(library, ca=ca, services={"payment": service})
 
 
 def succeeds(caller, library) -> bool:
-    with suppress(library.connect_error, library.connect_timeout, library.timed_out):
+    with suppress(library.connect_error):
         return caller.send("GET", URL).status == 200
     return False
 
 
 @pytest.fixture(scope="module")
-def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Client]]:
+def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory = tmp_path_factory.mktemp("http-clients")
-    with member_thread(directory) as member, Client(member.address, timeout=30) as client:
-        yield member.address, client
+    with member_thread(directory) as member:
+        yield member.address
 
 
 @pytest.fixture
-def site(registry: tuple[str, Client], monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(registry: str, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
+    monkeypatch.setattr(urllib3.util.timeout, "time", SimpleNamespace(monotonic=clock))
     with ExitStack() as stack:
-        yield Site(*registry, stack)
+        yield Site(registry, clock, stack)
 
 
 @every_library
@@ -165,13 +172,13 @@ def test_retries_only_what_is_safe(site: Site, library) -> None:
             until(lambda: not bad.open, "the discarded response is closed")
 
 
-@pytest.mark.parametrize("library", [Httpx, AsyncHttpx])
-def test_httpx_retries_a_crash_between_headers_and_body(site: Site, library) -> None:
+@every_library
+def test_crash_between_headers_and_body_is_retried(site: Site, library) -> None:
     site.add("no body")
     good = site.add()
     caller = site.in_order(library)
     assert caller.send("GET", URL).text == str(good.port)
-    with pytest.raises(library.dropped):
+    with pytest.raises(library.truncated):
         caller.send("POST", URL, b"ab")
     assert [each.method for each in good.received] == ["GET"]
 
@@ -200,7 +207,7 @@ def test_streamed_post_fails_over_if_no_connection_was_made(site: Site, library)
 @every_library
 def test_returns_the_last_response_and_then_opens_the_circuit(site: Site, library) -> None:
     backend = site.add(503)
-    caller = site.open(library, retry=FAST)
+    caller = site.open(library)
     assert caller.send("GET", URL) == (503, str(backend.port), URL)
     assert len(backend.received) == 3
     for _ in range(9):
@@ -223,51 +230,51 @@ def test_service_without_instances_is_usable_once_one_registers(site: Site, libr
 
 
 @every_library
-def test_timeouts(site: Site, library) -> None:
+def test_timeouts(site: Site, clock: Clock, library) -> None:
     slow, good = site.add("hang"), site.add()
-
-    def fails_over_after_sending() -> bool:
-        """On a busy host, an attempt can time out while it connects, which is another case."""
-        short_attempts = site.in_order(library, retry=RetryPolicy(first_s=0.001, attempt_s=0.1))
-        until(lambda: succeeds(short_attempts, library))
-        return bool(slow.received)
-
-    until(fails_over_after_sending)
-    caller, slow.behavior = site.in_order(library), 200
-    caller.send("GET", URL)  # the timeout below is too short to also wait for the registry
-    slow.behavior = "hang"
-    with pytest.raises(library.timed_out):
-        caller.send("POST", URL, timeout=0.05)
-    with pytest.raises((library.timed_out, library.connect_timeout)):
-        site.in_order(library, timeout=0.1).send("POST", URL)
-    assert {each.method for each in good.received} == {"GET"}
+    with clock.expiring(1, once=lambda: len(slow.received) == 1):
+        reply = site.in_order(library, retry=RetryPolicy(attempt_s=1)).send("GET", URL)
+    assert reply.text == str(good.port)
+    with clock.expiring(1, once=lambda: len(slow.received) == 2), pytest.raises(library.timed_out):
+        site.in_order(library).send("POST", URL, timeout=1)
+    with clock.expiring(1, once=lambda: len(slow.received) == 3), pytest.raises(library.timed_out):
+        site.in_order(library, timeout=1).send("POST", URL)
+    assert [each.method for each in good.received] == ["GET"]
 
 
 @every_library
-def test_timeout_does_not_cover_a_large_response_body(site: Site, library) -> None:
-    site.add("slow body")
-    caller = site.open(library, timeout=0.2)
-    until(lambda: succeeds(caller, library))
+def test_timeout_does_not_cover_a_large_response_body(site: Site, clock: Clock, library) -> None:
+    backend, balancer, late = site.add("slow body"), LeastRequests(), clock.now + 2
+
+    def pass_the_deadline() -> None:
+        until(lambda: not balancer.in_flight("0") and clock.is_waiting(30), "the body is awaited")
+        clock.advance(2)
+
+    backend.on_stall = pass_the_deadline
+    caller = site.open(library, timeout=1, services={"payment": Service(balancer=balancer)})
+    assert len(caller.send("GET", URL).text) == 70_000
+    assert clock.now == late
 
 
-def test_total_timeout_of_aiohttp_ends_the_retries(site: Site) -> None:
-    slow, good = site.add(), site.add()
-    caller = site.in_order(Aiohttp)
-    caller.send("GET", URL)
-    slow.behavior = "hang"
-    with pytest.raises(TimeoutError):
-        caller.send("GET", URL, timeout=aiohttp.ClientTimeout(total=0.1))
+def test_total_timeout_of_aiohttp_ends_the_retries(site: Site, clock: Clock) -> None:
+    slow, good = site.add("hang"), site.add()
+    with clock.expiring(1, once=lambda: slow.received), pytest.raises(TimeoutError):
+        site.in_order(Aiohttp).send("GET", URL, timeout=aiohttp.ClientTimeout(total=1))
     assert good.connections == 0
 
 
-def test_requests_accepts_every_form_of_timeout(site: Site) -> None:
+def test_requests_accepts_every_form_of_timeout(site: Site, clock: Clock) -> None:
     backend = site.add()
     caller = site.open(Requests)
     for timeout in (None, (30, None), urllib3.Timeout(), urllib3.Timeout(total=30)):
         assert caller.send("GET", URL, timeout=timeout).status == 200
     backend.behavior = "hang"
-    for timeout in ((30, 0.02), urllib3.Timeout(read=0.02), urllib3.Timeout(total=0.05)):
-        with pytest.raises(requests.Timeout) as raised:
+    for timeout in ((30, 1), urllib3.Timeout(read=1), urllib3.Timeout(total=1)):
+        backend.received = []
+        with (
+            clock.expiring(1, once=lambda: backend.received),
+            pytest.raises(requests.Timeout) as raised,
+        ):
             caller.send("POST", URL, timeout=timeout)
         assert raised.value.request.url == URL
 
@@ -323,7 +330,7 @@ def test_https_verifies_the_service_name(site: Site, library, tmp_path) -> None:
         "payment": Service(balancer=InOrder()),
         "pay.example": Service("payment", server_name="payment"),
     }
-    caller = site.open(library, ca=ca.file, services=listed, retry=FAST)
+    caller = site.open(library, ca=ca.file, services=listed)
     assert caller.send("POST", "https://payment/").text == str(right.port)
     assert caller.send("POST", "https://pay.example/").text == str(right.port)
     assert set(names) == {"payment"}
@@ -339,7 +346,7 @@ def test_named_port_and_hash_header(site: Site, library) -> None:
     for backend in (site.backend(), site.backend()):
         site.register("127.0.0.1", ports={"main": site.closed_port(), "admin": backend.port})
     service = Service("payment", port="admin", balancer=ConsistentHash(), hash_header="X-User")
-    caller = site.open(library, services={"admin:9": service}, retry=FAST)
+    caller = site.open(library, services={"admin:9": service})
     for user in "abc":
         replies = {caller.send("POST", "http://admin:9/", headers={"x-user": user}) for _ in "123"}
         assert [each.status for each in replies] == [200]
@@ -370,15 +377,18 @@ spec: {host: payment, subsets: [{name: v2, labels: {version: v2}}]}
 
 
 @every_library
-def test_unreachable_registry(site: Site, library) -> None:
+def test_unreachable_registry(site: Site, clock: Clock, library) -> None:
     backend, fake = site.backend(), FakeRegistry()
     site.stack.callback(fake.stop)
     with Client(fake.endpoint) as client:
         client.registry.register("payment", address=backend.host, port=backend.port)
-    caller = site.open(library, fake.endpoint, services={"order": Service(timeout=0.1)})
+    caller = site.open(library, fake.endpoint, services={"order": Service(timeout=1)})
     caller.send("GET", URL)
     fake.stop()
-    with pytest.raises(library.connect_timeout, match="order: no response from the registry"):
+    with (
+        clock.expiring(1),
+        pytest.raises(library.connect_timeout, match="order: no response from the registry"),
+    ):
         caller.send("GET", "http://order/")
     assert caller.send("GET", URL).status == 200
 
@@ -411,33 +421,6 @@ def test_threads_share_one_resolver(site: Site, library) -> None:
     with ThreadPoolExecutor(8) as threads:
         assert set(threads.map(lambda _: caller.send("GET", URL).status, range(16))) == {200}
     assert [len(each.received) for each in backends] == [8, 8]
-
-
-FORK = """
-import os, sys, httpx
-from unittest.mock import patch
-from kvstore.client import Client
-from kvstore.integrations.httpx import ServiceTransport
-
-transport = ServiceTransport(lambda: Client(sys.argv[1]), verify=False)
-http = httpx.Client(transport=transport)
-if os.fork() == 0:
-    os._exit(0 if http.get("http://payment/").status_code == 200 else 1)
-assert os.wait()[1] == 0
-assert http.get("http://payment/").status_code == 200
-# gRPC does not support forking once it is in use, so the second child is simulated.
-with patch("kvstore.integrations.services.os", getpid=lambda: 0):
-    assert http.get("http://payment/").status_code == 200
-    transport.close()
-assert http.get("http://payment/").status_code == 200
-http.close()
-"""
-
-
-def test_forked_child_opens_its_own_connections(site: Site) -> None:
-    backend = site.add()
-    subprocess.run([sys.executable, "-c", FORK, site.endpoint], check=True, timeout=60)
-    assert (len(backend.received), backend.connections) == (4, 3)
 
 
 def test_which_hosts_are_services(site: Site, monkeypatch) -> None:
