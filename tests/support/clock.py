@@ -48,6 +48,8 @@ class _Timer(NamedTuple):
     deadline: float
     length_s: float
     wake: Callable[[], object]
+    is_blocked: Callable[[], bool]
+    """False while its event loop has work to do, which may make the timer unnecessary."""
 
 
 class Clock:
@@ -100,7 +102,7 @@ class Clock:
 
     def _deadlines(self, least_s: float, most_s: float) -> list[float]:
         with self._lock:
-            timers = list(self._timers.values())
+            timers = [each for each in list(self._timers.values()) if each.is_blocked()]
         return [each.deadline for each in timers if least_s - 1e-6 < each.length_s < most_s + 1e-6]
 
     def _expire(self, seconds: float) -> bool:
@@ -116,10 +118,16 @@ class Clock:
         for each in timers:
             each.wake()
 
-    def _add(self, owner: object, deadline: float, wake: Callable[[], object]) -> None:
+    def _add(
+        self,
+        owner: object,
+        deadline: float,
+        wake: Callable[[], object],
+        is_blocked: Callable[[], bool],
+    ) -> None:
         with self._lock:
             if self.now < deadline < math.inf:
-                self._timers[id(owner)] = _Timer(deadline, deadline - self.now, wake)
+                self._timers[id(owner)] = _Timer(deadline, deadline - self.now, wake, is_blocked)
 
     def _remove(self, owner: object) -> None:
         with self._lock:
@@ -129,7 +137,7 @@ class Clock:
     def _timer(self, seconds: float | None, wake: Callable[[], object]) -> Iterator[float]:
         """Yields the time `seconds` from now, and calls `wake` then if the block still runs."""
         owner, deadline = object(), self.now + (math.inf if seconds is None else seconds)
-        self._add(owner, deadline, wake)
+        self._add(owner, deadline, wake, lambda: True)
         try:
             yield deadline
         finally:
@@ -155,8 +163,16 @@ def _repeating(step: Callable[[], None]) -> Iterator[None]:
 
 
 class _Selector(selectors.DefaultSelector):
+    is_blocked = False
+
     def select(self, timeout: float | None = None) -> list[Any]:
-        return super().select(0 if timeout == 0 else None)  # the clock wakes the loop
+        if (ready := super().select(0)) or timeout == 0:
+            return ready
+        self.is_blocked = True
+        try:
+            return super().select(None)  # the clock wakes the loop
+        finally:
+            self.is_blocked = False
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -169,7 +185,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def call_at(self, when: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
         handle = super().call_at(when, *arguments, **options)
-        self._clock._add(handle, when, self._write_to_self)
+        self._clock._add(handle, when, self._write_to_self, lambda: self._selector.is_blocked)
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:

@@ -20,6 +20,7 @@ from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
 from tests.support.servers import free_ports
 from tests.support.time_limits import until
+from tests.unit.client.sizes import sized
 from tests.unit.frontends.grpc.conftest import Local
 
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
@@ -83,9 +84,10 @@ def given_up_while_the_server_stops(delay_s: float) -> float:
     return time.monotonic() - begun
 
 
-def test_close_returns_if_watch_times_out_during_server_shutdown() -> None:
+@sized("count", 8, 32)
+def test_close_returns_if_watch_times_out_during_server_shutdown(count: int) -> None:
     # The race in grpcio has a narrow window, so try many delays.
-    delays = [0.15 + 0.002 * i for i in range(32)]
+    delays = [0.15 + 0.064 * i / count for i in range(count)]
     with ThreadPoolExecutor(len(delays)) as pool:
         assert max(pool.map(given_up_while_the_server_stops, delays)) < TIMEOUT_S
 

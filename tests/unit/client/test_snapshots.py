@@ -9,12 +9,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.snapshots import SnapshotCheck, SnapshotTarget
 from kvstore.pb import rpc_pb2 as pb
+from tests.unit.client.sizes import for_examples
 
 DATABASE = bytes(range(256)) * 8
 WHOLE = DATABASE + hashlib.sha256(DATABASE).digest()
@@ -28,14 +28,14 @@ def feed(data: bytes, cuts: list[int]) -> SnapshotCheck:
     return check
 
 
-@given(st.lists(st.integers(0, 5000), max_size=8))
+@for_examples(25, 100, st.lists(st.integers(0, 5000), max_size=8))
 def test_checksum_is_independent_of_chunk_boundaries(cuts: list[int]) -> None:
     info = feed(WHOLE, cuts).finish()
     assert info.size_bytes == len(WHOLE)
     assert info.sha256 == WHOLE[-32:].hex()
 
 
-@given(st.integers(0, len(WHOLE) - 1))
+@for_examples(25, 100, st.integers(0, len(WHOLE) - 1))
 def test_any_corrupt_byte_is_detected(where: int) -> None:
     broken = bytearray(WHOLE)
     broken[where] ^= 1

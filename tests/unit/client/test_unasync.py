@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from scripts import unasync
 
 SOURCE = '''
@@ -42,6 +44,13 @@ class Watch:
 '''
 
 
+def test_a_generated_module_is_up_to_date() -> None:
+    """`make verify` checks all of them."""
+    source = unasync.ROOT / "kvstore/client/aio/connection.py"
+    assert unasync.blocking(source) == unasync.counterpart(source).read_text()
+
+
+@pytest.mark.nightly
 def test_the_blocking_client_is_up_to_date() -> None:
     command = [sys.executable, unasync.__file__, "--check"]
     done = subprocess.run(command, capture_output=True, text=True)

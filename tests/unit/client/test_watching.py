@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore import errors as catalogue
@@ -25,6 +24,7 @@ from kvstore.client.values import WatchFilter, range_result
 from kvstore.client.watching import WatchCursor
 from kvstore.errors import Code
 from kvstore.pb import kv_pb2, rpc_pb2
+from tests.unit.client.sizes import for_examples
 
 
 def message(revision: int = 0, events: tuple[int, ...] = (), **fields: Any) -> Any:
@@ -180,8 +180,9 @@ def test_require_leader_tries_every_endpoint() -> None:
     assert watch.stream_failed(error, 3) is error
 
 
-@settings(max_examples=200)
-@given(
+@for_examples(
+    30,
+    200,
     st.lists(st.integers(1, 4), min_size=1, max_size=20),
     st.lists(st.integers(0, 6), max_size=12),
     st.booleans(),

@@ -104,6 +104,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Set-Cookie", "session=1; Path=/")
         if status == 401:
             self.send_header("WWW-Authenticate", 'Digest realm="r", nonce="n", qop="auth"')
+        self.send_header("Content-Type", "text/plain; charset=utf-8")  # detection is slow
         self.send_header("Content-Length", str(len(body) + (behavior == "endless 503")))
         self.end_headers()
         if behavior == "no body":

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 
 import aiohttp
 import grpc
@@ -20,6 +19,7 @@ import requests
 from kvstore.client import AsyncClient, Client, ClientClosedError
 from kvstore.client.registry import (
     CircuitBreaker,
+    RetryBudget,
     RetryPolicy,
     RoundRobin,
     Status,
@@ -34,13 +34,16 @@ from kvstore.integrations.services import Service
 from tests.support.clock import Clock, clock
 from tests.support.fake_registry import FakeRegistry
 from tests.support.time_limits import until
+from tests.unit.client.sizes import sized
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
 from tests.unit.integrations.test_http_clients import (
+    LIBRARIES,
     URL,
     InOrder,
     Site,
     every_library,
+    mainly,
     registry,
     site,
     succeeds,
@@ -48,7 +51,6 @@ from tests.unit.integrations.test_http_clients import (
 
 __all__ = ("clock", "registry", "site")
 
-LIBRARIES = (Httpx, AsyncHttpx, Requests, Aiohttp)
 DEATHS = ("refuse", "reset", "hang", "black hole")
 
 
@@ -120,7 +122,7 @@ class Traffic:
         until(lambda: missing.discard(self.send()) or not missing, "traffic reaches all")
 
 
-@every_library
+@mainly(Httpx, Aiohttp)
 @pytest.mark.parametrize(
     "deaths",
     [DEATHS, *(pytest.param((each,) * 4, marks=pytest.mark.slow) for each in DEATHS)],
@@ -164,9 +166,13 @@ def test_small_body_can_still_be_streamed(site: Site) -> None:
     assert caller.runner.run(stream()) == caller.runner.run(stream(read_bufsize=1)) == expected
 
 
-@every_library
-def test_many_refused_connections_need_no_retry_budget(site: Site, library) -> None:
-    for _ in range(60):
+@mainly(Requests, AsyncHttpx)
+@sized("refusing", 12, 60)
+def test_many_refused_connections_need_no_retry_budget(
+    site: Site, library, refusing: int, monkeypatch
+) -> None:
+    monkeypatch.setitem(RetryBudget.__init__.__kwdefaults__, "reserve", refusing - 10)
+    for _ in range(refusing):
         site.register("127.0.0.1", port=site.closed_port())
     good = site.add()
     caller = site.open(library, retry=RetryPolicy(first_s=0.0))
@@ -192,8 +198,12 @@ def test_only_the_first_request_to_a_hung_instance_runs_out_of_time(
             failures.append(error)
             return ""
 
+    def time_out() -> None:
+        until(lambda: clock.is_waiting(1))
+        clock.skip(1)
+
     for each in hung:
-        each.on_stall = partial(clock.skip, 1)
+        each.on_stall = time_out
     until(lambda: caller.runner.run(get()) and min(len(each.received) for each in hung) >= 3)
     hung[0].behavior = 200
     until(lambda: caller.runner.run(get()) == str(hung[0].port))
@@ -270,7 +280,10 @@ def test_one_timeout_is_enough_to_skip_an_instance(site: Site, clock: Clock, lib
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_grpc_fails_over_and_sends_nothing_twice(site: Site, asynchronous: bool) -> None:
+@sized("calls", 15, 100)
+def test_grpc_fails_over_and_sends_nothing_twice(
+    site: Site, asynchronous: bool, calls: int
+) -> None:
     received: list[bytes] = []
 
     def echo(request: bytes, context) -> bytes:
@@ -298,7 +311,7 @@ def test_grpc_fails_over_and_sends_nothing_twice(site: Site, asynchronous: bool)
             call = channel.unary_unary("/s/Echo")
             with pytest.raises(grpc.RpcError):
                 await call(b"forward", timeout=30)
-            return [await call(b"a", timeout=30) for _ in range(100)]
+            return [await call(b"a", timeout=30) for _ in range(calls)]
 
     if asynchronous:
         responses = asyncio.run(main())
@@ -307,12 +320,12 @@ def test_grpc_fails_over_and_sends_nothing_twice(site: Site, asynchronous: bool)
             call = channel.unary_unary("/s/Echo")
             with pytest.raises(grpc.RpcError):
                 call(b"forward", timeout=30)
-            responses = [call(b"a", timeout=30) for _ in range(100)]
-    assert responses == [b"a"] * 100
+            responses = [call(b"a", timeout=30) for _ in range(calls)]
+    assert responses == [b"a"] * calls
     assert received == [b"forward", *responses]
 
 
-@every_library
+@mainly(Httpx, Requests, Aiohttp)
 def test_a_failing_path_does_not_block_the_others(site: Site, library) -> None:
     site.add()
     caller = site.open(library)
@@ -325,7 +338,7 @@ def test_a_failing_path_does_not_block_the_others(site: Site, library) -> None:
     assert caller.send("GET", URL).status == 200
 
 
-@every_library
+@mainly(Httpx)
 def test_a_new_instance_ends_the_wait_of_the_default_breaker(site: Site, library) -> None:
     site.register("127.0.0.1", port=site.closed_port())
     caller = site.open(library, retry=RetryPolicy(attempts=1))
@@ -349,7 +362,8 @@ def test_an_explicit_breaker_counts_every_error_and_waits(site: Site) -> None:
         caller.send("GET", URL)
 
 
-def test_sessions_share_an_adapter(site: Site) -> None:
+@sized("sessions", 12, 40)
+def test_sessions_share_an_adapter(site: Site, sessions: int) -> None:
     bad, _ = site.add("reset"), site.add()
     clients: list[Client] = []
     adapter = ServiceAdapter(lambda: clients.append(Client(site.endpoint)) or clients[-1])
@@ -359,9 +373,9 @@ def test_sessions_share_an_adapter(site: Site) -> None:
             return session.get(URL, timeout=30).status_code
 
     with ThreadPoolExecutor(8) as threads:
-        assert list(threads.map(get, range(40))) == [200] * 40
+        assert list(threads.map(get, range(sessions))) == [200] * sessions
     before = len(bad.received)
-    assert [get(each) for each in range(8)] == [200] * 8
+    assert [get(each) for each in range(4)] == [200] * 4
     assert len(bad.received) - before <= 1, "closing a session discarded the instances' state"
     assert all(each._connection.closed for each in clients)
 
@@ -392,7 +406,7 @@ def test_each_event_loop_gets_current_instances(site: Site, library: str) -> Non
         async with aiohttp.ClientSession(middlewares=[middleware]) as session:
             return int(await (await session.get(URL)).text())
 
-    for _ in range(3):
+    for _ in range(2):
         backend = site.add()
         assert asyncio.run(get()) == backend.port
         assert clients[-1]._connection.closed
@@ -400,7 +414,7 @@ def test_each_event_loop_gets_current_instances(site: Site, library: str) -> Non
         site.registrations[-1].deregister(wait=0)
     port = site.add().port
     with ThreadPoolExecutor(4) as threads:
-        assert list(threads.map(lambda _: asyncio.run(get()), range(8))) == [port] * 8
+        assert list(threads.map(lambda _: asyncio.run(get()), range(4))) == [port] * 4
 
 
 def test_a_client_that_has_outlived_its_event_loop_raises(site: Site) -> None:

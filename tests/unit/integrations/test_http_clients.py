@@ -49,7 +49,14 @@ from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Req
 __all__ = ("clock",)
 
 URL = "http://payment/charge"
-every_library = pytest.mark.parametrize("library", [Httpx, AsyncHttpx, Requests, Aiohttp])
+LIBRARIES = (Httpx, AsyncHttpx, Requests, Aiohttp)
+every_library = pytest.mark.parametrize("library", LIBRARIES)
+
+
+def mainly(*libraries) -> pytest.MarkDecorator:
+    """For tests of code that the libraries share. The other libraries run nightly."""
+    others = [pytest.param(x, marks=pytest.mark.nightly) for x in LIBRARIES if x not in libraries]
+    return pytest.mark.parametrize("library", [*libraries, *others])
 
 
 class InOrder(Balancer):
@@ -218,7 +225,7 @@ def test_returns_the_last_response_and_then_opens_the_circuit(site: Site, librar
     assert len(backend.received) == 12
 
 
-@every_library
+@mainly(Requests, AsyncHttpx)
 def test_service_without_instances_is_usable_once_one_registers(site: Site, library) -> None:
     caller = site.open(library, retry=RetryPolicy(attempts=1))
     for _ in range(12):
@@ -340,7 +347,7 @@ def test_https_verifies_the_service_name(site: Site, library, tmp_path) -> None:
     assert (len(wrong.received), len(right.received)) == (0, 2)
 
 
-@every_library
+@mainly(Httpx, Requests, Aiohttp)
 def test_named_port_and_hash_header(site: Site, library) -> None:
     site.register("127.0.0.1", port=site.closed_port())  # lacks the named port
     for backend in (site.backend(), site.backend()):
@@ -352,7 +359,7 @@ def test_named_port_and_hash_header(site: Site, library) -> None:
         assert [each.status for each in replies] == [200]
 
 
-@every_library
+@mainly(Httpx, Aiohttp)
 def test_mesh_policy_applies(site: Site, library) -> None:
     old, new = site.add(version="v1"), site.add(503, version="v2")
     site.stack.callback(site.client.delete, "/kvstore/mesh/", prefix=True)

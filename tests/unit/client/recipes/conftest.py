@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -13,6 +14,12 @@ from tests.unit.frontends.grpc.conftest import Local
 
 MakeClient = Callable[[], Any]
 Spawn = Callable[..., Future[Any]]
+
+
+def each_kind(*kinds: str) -> pytest.MarkDecorator:
+    """Runs a test per kind. Both clients run the same generators, so they alternate."""
+    cases = list(zip(kinds, itertools.cycle(("blocking", "asyncio"))))
+    return pytest.mark.parametrize(("kind", "client_type"), cases, indirect=["client_type"])
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from tests.support.clock import Clock
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
+from tests.unit.client.sizes import sized
 
 
 def test_readers_share_and_writers_do_not(client: Any, other: Any, spawn: Spawn, name: str) -> None:
@@ -60,14 +61,17 @@ def test_lock_upgrade_is_rejected_instead_of_deadlocking(client: Any, name: str)
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_semaphore_admits_up_to_its_limit(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+@sized("rounds", 1, 3)
+def test_semaphore_admits_up_to_its_limit(
+    rounds: int, make_client: MakeClient, spawn: Spawn, name: str
+) -> None:
     counting = threading.Lock()
     together = threading.Barrier(3)
     inside = most = 0
 
     def work(client: Any) -> None:
         nonlocal inside, most
-        for _ in range(3):
+        for _ in range(rounds):
             with client.semaphore(name, 3, ttl=30):
                 together.wait(20)  # requires three concurrent holders
                 with counting:
@@ -179,9 +183,11 @@ def test_barrier_blocks_until_removed(
     assert not barrier.remove()
 
 
-def test_double_barrier_is_reusable(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+@sized("rounds", 2, 4)
+def test_double_barrier_is_reusable(
+    rounds: int, make_client: MakeClient, spawn: Spawn, name: str
+) -> None:
     """No participant enters or leaves before all are ready to, and rounds do not overlap."""
-    rounds = 4
     counting = threading.Lock()
     entered, left = [0] * rounds, [0] * rounds
     wrong: list[str] = []

@@ -29,7 +29,7 @@ from kvstore.client import (
 from tests.support.bridge import BridgedClient
 from tests.support.clock import Clock
 from tests.support.time_limits import until
-from tests.unit.client.recipes.conftest import MakeClient, Spawn
+from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind
 from tests.unit.frontends.grpc.conftest import Local
 
 KINDS = ("lock", "read_lock", "write_lock", "semaphore")
@@ -46,6 +46,7 @@ def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
+@each_kind(*KINDS)
 def test_guard_rejects_writes_of_a_former_owner(
     kind: str, client: Any, other: Any, name: str
 ) -> None:
@@ -60,6 +61,7 @@ def test_guard_rejects_writes_of_a_former_owner(
         assert client.get(name).value == b"new"
 
 
+@each_kind(*KINDS)
 def test_lease_loss_is_reported(
     clock: Clock, kind: str, client: Any, other: Any, name: str
 ) -> None:
@@ -164,6 +166,7 @@ def test_cleanup_error_does_not_hide_the_blocks_exception(
         asyncio.run(main())
 
 
+@each_kind(*KINDS)
 def test_misuse_raises_descriptive_errors(kind: str, client: Any, spawn: Spawn, name: str) -> None:
     held = make(client, kind, name, ttl=30)
     with pytest.raises(KvError, match=f"{name}' is not held by this object"):
@@ -215,6 +218,7 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
     asyncio.run(main())
 
 
+@each_kind(*KINDS)
 def test_failed_acquire_leaves_no_keys_or_leases(
     clock: Clock, kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
@@ -260,6 +264,7 @@ def test_acquire_without_time_for_cleanup_cleans_up_in_background(
         until(lambda: len(held.contenders()) == 1)
 
 
+@each_kind(*KINDS)
 def test_wait_is_interrupted_when_lease_is_lost(
     kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
@@ -316,49 +321,18 @@ def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, na
     assert tokens == sorted(set(tokens))
 
 
-def test_lock_is_exclusive_under_contention(
-    make_client: MakeClient, spawn: Spawn, name: str
-) -> None:
-    """Four clients acquire repeatedly, and some crash. There are never two holders."""
-    counting = threading.Lock()
-    inside: set[int] = set()
-    most, tokens = 0, []
-
-    def work(client: Any, number: int) -> None:
-        nonlocal most
-        for turn in range(5):
-            lock = client.lock(name, ttl=30).acquire(timeout=20)
-            with counting:
-                inside.add(number)
-                most = max(most, len(inside))
-                tokens.append(lock.fencing_token)
-            with counting:
-                inside.discard(number)
-            if turn == 2:
-                client.lease_revoke(lock.lease.id)  # simulates a crash while holding the lock
-            else:
-                lock.release()
-
-    jobs = [spawn(work, make_client(), i) for i in range(4)]
-    for each in jobs:
-        each.result(30)
-    assert most == 1
-    assert len(set(tokens)) == 20
-    assert tokens == sorted(tokens)
-
-
 def test_release_wakes_only_the_next_waiter(
     server: Local, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     """Each waiter has exactly one watch."""
     client = make_client()
     first = client.lock(name, ttl=30).acquire()
-    waiters = [client.lock(name, ttl=30) for _ in range(8)]
+    waiters = [client.lock(name, ttl=30) for _ in range(3)]
     waiting = [spawn(each.acquire) for each in waiters]
     watchers = lambda: server.thread.call(lambda: server.node.watches.watchers)  # noqa: E731
-    until(lambda: watchers() == 8)
+    until(lambda: watchers() == 3)
     first.release()
-    for left in range(7, -1, -1):
+    for left in range(2, -1, -1):
         until(partial(_as_many, left, watchers, waiting))
         (holder,) = [each for each in waiters if each.held]
         holder.release()

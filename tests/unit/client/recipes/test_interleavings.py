@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.client.errors import LeaseLostError
@@ -26,6 +25,7 @@ from kvstore.client.recipes import (
 )
 from kvstore.client.recipes.steps import RecipeGenerator
 from tests.support.recipe_actors import Actor, Store
+from tests.unit.client.sizes import for_examples
 
 CLIENTS = 6
 choices = st.lists(st.integers(0, 1 << 16), max_size=120)
@@ -79,8 +79,7 @@ def run(
         assert each.actor.error is None or isinstance(each.actor.error, LeaseLostError)
 
 
-@given(picks=choices)
-@settings(max_examples=50, deadline=None)
+@for_examples(12, 50, picks=choices)
 def test_lock_is_exclusive_and_tokens_increase(picks: list[int]) -> None:
     store = Store()
     clients = [Client(store, LockRecipe("l", clock, ttl=60)) for _ in range(CLIENTS)]
@@ -98,8 +97,7 @@ def test_lock_is_exclusive_and_tokens_increase(picks: list[int]) -> None:
     assert tokens == sorted(tokens)
 
 
-@given(picks=choices, writers=st.integers(0, CLIENTS))
-@settings(max_examples=60, deadline=None)
+@for_examples(12, 60, picks=choices, writers=st.integers(0, CLIENTS))
 def test_read_write_lock_is_exclusive_for_writers_and_fifo(picks: list[int], writers: int) -> None:
     store = Store()
     clients = [
@@ -124,8 +122,7 @@ def test_read_write_lock_is_exclusive_for_writers_and_fifo(picks: list[int], wri
             assert later > token or not (writes or also_writes)
 
 
-@given(picks=choices, limit=st.integers(1, 4))
-@settings(max_examples=50, deadline=None)
+@for_examples(12, 50, picks=choices, limit=st.integers(1, 4))
 def test_semaphore_never_exceeds_its_limit(picks: list[int], limit: int) -> None:
     store = Store()
     clients = [
@@ -155,8 +152,9 @@ def drain(actors: list[Actor], picks: list[int]) -> None:
     raise AssertionError("the actors did not terminate")
 
 
-@given(picks=choices, locking=st.booleans(), consumers=st.integers(1, 4), full=st.booleans())
-@settings(max_examples=50, deadline=None)
+@for_examples(
+    15, 50, picks=choices, locking=st.booleans(), consumers=st.integers(1, 4), full=st.booleans()
+)
 def test_queues_deliver_each_entry_once(
     picks: list[int], locking: bool, consumers: int, full: bool
 ) -> None:
@@ -209,8 +207,7 @@ def _rest(queue: Any, locking: bool, taken: list[bytes]) -> RecipeGenerator[None
             taken.append(value)
 
 
-@given(picks=choices, rounds=st.integers(1, 3))
-@settings(max_examples=40, deadline=None)
+@for_examples(12, 40, picks=choices, rounds=st.integers(1, 3))
 def test_double_barrier_rounds_do_not_overlap(picks: list[int], rounds: int) -> None:
     store = Store()
     came, went = Counter[int](), Counter[int]()

@@ -6,7 +6,6 @@ import threading
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import (
@@ -22,11 +21,12 @@ from tests.support.clock import Clock
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
+from tests.unit.client.sizes import for_examples, sized
 
 names = st.lists(st.binary(min_size=1, max_size=4), unique=True, max_size=20)
 
 
-@given(items=names, members=names.filter(bool))
+@for_examples(25, 100, items=names, members=names.filter(bool))
 def test_each_item_has_one_member_and_shares_are_even(
     items: list[bytes], members: list[bytes]
 ) -> None:
@@ -162,8 +162,9 @@ def test_supplied_lease_is_not_revoked(client: Any, name: str) -> None:
         assert client.lease_time_to_live(lease.id, keys=True).keys == ()
 
 
+@sized("rounds", 1, 3)
 def test_no_item_has_two_owners_during_membership_changes(
-    make_client: MakeClient, spawn: Spawn, name: str
+    rounds: int, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     items = [f"{i}" for i in range(7)]
     guarding = threading.Lock()
@@ -199,7 +200,7 @@ def test_no_item_has_two_owners_during_membership_changes(
             end(number, mine.owned)
 
     long = [spawn(work, make_client(), i, -1) for i in range(2)]
-    for round_ in range(3):
+    for round_ in range(rounds):
         for each in [spawn(work, make_client(), 10 * round_ + i, 2) for i in (3, 4)]:
             each.result(60)
     done.set()

@@ -10,15 +10,11 @@ import pytest
 from kvstore.client import LeaseLostError, PreconditionError
 from tests.support.clock import Clock
 from tests.support.time_limits import until
-from tests.unit.client.recipes.conftest import MakeClient, Spawn
+from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind
 from tests.unit.client.recipes.waiting import notice_loss
+from tests.unit.client.sizes import sized
 
 QUEUES = ("queue", "locking_queue")
-
-
-@pytest.fixture(params=QUEUES)
-def kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
 
 
 def take(queue: Any, kind: str, timeout: float | None) -> Any:
@@ -28,6 +24,7 @@ def take(queue: Any, kind: str, timeout: float | None) -> Any:
     return value
 
 
+@each_kind(*QUEUES)
 def test_entries_are_ordered_by_priority_then_arrival(
     clock: Clock, kind: str, client: Any, other: Any, name: str
 ) -> None:
@@ -54,8 +51,10 @@ def queue_keys(client: Any, name: str) -> list[bytes]:
     return [kv.key.removeprefix(f"{name}/".encode()) for kv in found]
 
 
+@each_kind(*QUEUES)
+@sized("puts", 1, 4)
 def test_each_entry_goes_to_one_consumer(
-    kind: str, make_client: MakeClient, spawn: Spawn, name: str
+    puts: int, kind: str, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     """Consumers start on an empty queue, and producers put concurrently."""
     clients = [make_client() for _ in range(3)]
@@ -69,7 +68,7 @@ def test_each_entry_goes_to_one_consumer(
 
     def produce(client: Any, number: int) -> None:
         queue = getattr(client, kind)(name)
-        for turn in range(4):
+        for turn in range(puts):
             queue.put(f"{number}-{turn}")
 
     consuming = [spawn(consume, each) for each in clients for _ in range(2)]
@@ -77,10 +76,11 @@ def test_each_entry_goes_to_one_consumer(
         each.result(30)
     getattr(clients[0], kind)(name).put_all(["end"] * 6, priority=999)
     taken = [value for each in consuming for value in each.result(60)]
-    assert sorted(taken) == sorted(b"%d-%d" % (i, j) for i in range(3) for j in range(4))
+    assert sorted(taken) == sorted(b"%d-%d" % (i, j) for i in range(3) for j in range(puts))
     until(lambda: queue_keys(clients[0], name) == [b"sequence"])
 
 
+@each_kind(*QUEUES)
 def test_waiting_consumers_are_served_in_order(
     client: Any, other: Any, spawn: Spawn, name: str, kind: str
 ) -> None:
@@ -142,22 +142,23 @@ def test_supplied_lease_is_not_revoked(clock: Clock, client: Any, name: str) -> 
         assert not lease.lost
 
 
+@sized("adds", 3, 10)
 def test_counter_loses_no_concurrent_updates(
-    make_client: MakeClient, spawn: Spawn, name: str
+    adds: int, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     clients = [make_client() for _ in range(4)]
 
     def work(client: Any, delta: int) -> None:
         counter = client.counter(name)
-        for _ in range(10):
+        for _ in range(adds):
             counter.add(delta)
 
     for each in [spawn(work, clients[i], 1 + i) for i in range(4)]:
         each.result(30)
     counter = clients[0].counter(name)
-    assert counter.value() == 100
-    assert counter.add(-101) == -1
-    assert (counter.pre_value, counter.post_value) == (100, -1)
+    assert counter.value() == 10 * adds
+    assert counter.add(-10 * adds - 1) == -1
+    assert (counter.pre_value, counter.post_value) == (10 * adds, -1)
     assert clients[1].get(name).value == b"-1"
 
 

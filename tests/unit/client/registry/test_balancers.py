@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client.registry import (
@@ -20,6 +19,7 @@ from kvstore.client.registry import (
     Weighted,
     ZoneAware,
 )
+from tests.unit.client.sizes import for_examples
 
 
 def instance(id: str, *, weight: int = 1, zone: str = "") -> Instance:
@@ -58,7 +58,7 @@ def instances(draw: st.DrawFn) -> tuple[Instance, ...]:
     )
 
 
-@given(instances(), ids, st.integers(0, 99), st.text(max_size=5))
+@for_examples(25, 100, instances(), ids, st.integers(0, 99), st.text(max_size=5))
 def test_balancers_pick_only_eligible_instances(
     some: tuple[Instance, ...], avoid: set[str], seed: int, key: str
 ) -> None:
@@ -72,7 +72,7 @@ def test_balancers_pick_only_eligible_instances(
             assert chosen in allowed, balancer
 
 
-@given(instances(), st.integers(0, 99))
+@for_examples(25, 100, instances(), st.integers(0, 99))
 def test_same_seed_gives_same_picks(some: tuple[Instance, ...], seed: int) -> None:
     for one, other in zip(every_balancer(seed), every_balancer(seed), strict=True):
         # The balancers of one list share a random source.
@@ -92,7 +92,7 @@ def test_round_robin_keeps_its_position_when_instances_change() -> None:
     assert chosen.id == "c"
 
 
-@given(st.lists(st.integers(1, 9), min_size=1, max_size=8))
+@for_examples(25, 100, st.lists(st.integers(1, 9), min_size=1, max_size=8))
 def test_weighted_is_exact_per_round_and_close_within_it(weights: list[int]) -> None:
     some = tuple(instance(f"i{n}", weight=weight) for n, weight in enumerate(weights))
     balancer, total = Weighted(), sum(weights)
@@ -143,7 +143,9 @@ def test_zone_aware_stays_local_while_zone_has_enough_instances() -> None:
     assert {away.id} | set(picks(balancer, some[1:], 6)) == {"a2", "b1"}
 
 
-@pytest.mark.parametrize("leaver", range(6))
+@pytest.mark.parametrize(
+    "leaver", [0, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(1, 6))]
+)
 def test_consistent_hash_moves_only_keys_of_removed_instance(leaver: int) -> None:
     some = group(*(f"node-{n}" for n in range(6)))
     less = tuple(each for n, each in enumerate(some) if n != leaver)

@@ -26,6 +26,7 @@ from kvstore.pb import mesh_pb2
 from tests.support.clock import Clock
 from tests.unit.client.registry.test_channels import instance, set_instances
 from tests.unit.client.registry.test_resilience import ResponseError, Rpc
+from tests.unit.client.sizes import sized
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")
 RESET = ConnectionResetError()
@@ -72,11 +73,12 @@ class Service:
 
 @pytest.mark.parametrize("fault", [REFUSED, RESET, LOST, "hang"], ids=repr)
 @pytest.mark.parametrize("count", [3, 10])
-def test_no_call_fails_and_instances_return(count: int, fault: Any) -> None:
+@sized("calls", 300, 3000)
+def test_no_call_fails_and_instances_return(count: int, fault: Any, calls: int) -> None:
     service = Service(count)
     service.kill_all_but_last(fault)
-    assert service.failures(3000) == 0
-    assert service.attempts.total() < 3000 + 30 * count
+    assert service.failures(calls) == 0
+    assert service.attempts.total() < calls + 30 * count
     service.faults = {}
     service.clock.now += PROBE_INTERVAL_MAX_S * (count - 1 if fault == "hang" else 1)
     service.failures(count)
@@ -157,13 +159,14 @@ def test_instance_that_registers_again_is_used_at_once() -> None:
 
 
 @pytest.mark.parametrize("fault", [RESET, "hang", ResponseError(503)], ids=repr)
-def test_outage_of_all_instances_causes_no_retry_storm(fault: Any) -> None:
+@sized("calls", 200, 1000)
+def test_outage_of_all_instances_causes_no_retry_storm(fault: Any, calls: int) -> None:
     service = Service(20, retry=RetryPolicy(attempt_s=0.02))
     service.faults = dict.fromkeys(service.ids, fault)
     service.call()
     assert service.attempts.total() <= FAILOVER_SENDS_MAX
-    assert service.failures(1000) == 1000
-    assert service.attempts.total() < 1400
+    assert service.failures(calls) == calls
+    assert service.attempts.total() < 1.3 * calls + 100
 
 
 def test_slow_request_does_not_condemn_an_instance_that_serves_others() -> None:

@@ -247,17 +247,6 @@ class RegisteredProcess:
 
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
-def test_sigterm_deregisters_first(source: str, fake: FakeRegistry) -> None:
-    """Without subscribers there is no wait, and the default action terminates the process."""
-    with RegisteredProcess(source, fake, "none", 30.0) as process:
-        assert len(fake.instances) == 2
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(10) == -signal.SIGTERM
-        assert not fake.instances
-
-
-@pytest.mark.process
-@pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
 def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
     source: str, fake: FakeRegistry
 ) -> None:
@@ -284,13 +273,19 @@ def test_second_sigterm_terminates_immediately(fake: FakeRegistry) -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
-def test_sigterm_terminates_forked_child_immediately(source: str, fake: FakeRegistry) -> None:
+def test_sigterm_deregisters_first_except_in_a_forked_child(
+    source: str, fake: FakeRegistry
+) -> None:
     """The child inherits the handler but has no instances to deregister."""
     source = CHILD + source.replace('print("up", flush=True)', "end_a_child()")
     with RegisteredProcess(source, fake, "none", 60.0) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == f"{signal.SIGTERM:d}\n"
         assert len(fake.instances) == 2
+        # Without subscribers there is no wait, and the default action terminates the process.
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == -signal.SIGTERM
+        assert not fake.instances
 
 
 def test_previous_sigterm_handler_is_restored(client: Client) -> None:

@@ -14,7 +14,6 @@ import urllib.request
 
 import grpc
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import ConnectError, DeadlineError, UnavailableError
@@ -33,6 +32,7 @@ from kvstore.client.registry import (
     timeout_s,
 )
 from tests.support.clock import Clock
+from tests.unit.client.sizes import for_examples
 
 
 def fail(outliers: Outliers, id: str, times: int) -> bool:
@@ -80,7 +80,7 @@ def test_ejections_respect_the_percentage_limit() -> None:
     assert not outliers.failed("unknown")
 
 
-@given(st.integers(1, 20), st.floats(0, 0.999))
+@for_examples(25, 100, st.integers(1, 20), st.floats(0, 0.999))
 def test_backoff_is_jittered_and_capped(failures: int, fraction: float) -> None:
     policy = RetryPolicy(first_s=0.1, max_s=2.0)
     backoff = policy.pause_s(failures, lambda: fraction)
