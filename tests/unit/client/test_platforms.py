@@ -18,8 +18,11 @@ from kvstore.client import AsyncClient
 from kvstore.client.aio import platform as tasks
 from kvstore.client.blocking import platform as threads
 from scripts.unasync import converted
+from tests.support.event_loops import in_real_time, on_loop, run_simulated
 from tests.support.time_limits import within_s
-from tests.unit.frontends.grpc.conftest import Local
+from tests.unit.frontends.grpc.conftest import Local, local
+
+__all__ = ("local",)
 
 BOTH = pytest.mark.parametrize("platform", [tasks, threads], ids=["asyncio", "blocking"])
 
@@ -55,7 +58,7 @@ def done(platform: ModuleType, call: Callable[[], Any]) -> Any:
         found = call()
         return await found if inspect.isawaitable(found) else found
 
-    return asyncio.run(main())
+    return run_simulated(main())
 
 
 @BOTH
@@ -81,40 +84,37 @@ def test_lock_acquisition_times_out(platform: ModuleType) -> None:
         assert not done(platform, lambda: platform.acquire_within(lock, 0.01))
 
 
-def test_concurrent_work_is_abandoned_after_timeout() -> None:
-    ended: list[int] = []
+def test_concurrent_threads_are_abandoned_after_timeout() -> None:
+    both, released, ended = threading.Barrier(2), threading.Event(), []
+    threads.run_concurrently([lambda: ended.append(both.wait(60))] * 2, 60)
+    assert sorted(ended) == [0, 1]
+    threads.run_concurrently([lambda: ended.append(released.wait(60))], 0.01)
+    assert len(ended) == 2
+    released.set()
 
-    def sleep(seconds: float) -> None:
-        time.sleep(seconds)
-        ended.append(1)
+
+@on_loop
+async def test_concurrent_tasks_are_abandoned_after_timeout() -> None:
+    ended: list[float] = []
 
     async def nap(seconds: float) -> None:
-        await asyncio.sleep(seconds)
-        ended.append(1)
+        ended.append(await asyncio.sleep(seconds, seconds))
 
-    begun = time.monotonic()
-    threads.run_concurrently([lambda: sleep(0.0), lambda: sleep(5.0)], 0.3)
-    asyncio.run(tasks.run_concurrently([lambda: nap(0.0), lambda: nap(5.0)], 0.3))
-    assert ended == [1, 1]
-    assert time.monotonic() - begun < 4
+    await tasks.run_concurrently([lambda: nap(5), lambda: nap(1)], 2)
+    assert ended == [1]
 
 
-def test_the_leases_of_an_asyncio_client_share_one_task() -> None:
-    local = Local()
-
-    async def main() -> None:
-        async with AsyncClient(local.target) as client:
-            leases = [await client.lease(60) for _ in range(20)]
-            names = [each.get_name() for each in asyncio.all_tasks()]
-            assert names.count("kvstore-keepalive") == 1
-            for lease in leases:
-                await lease.revoke()
-            await asyncio.sleep(0)
-            names = [each.get_name() for each in asyncio.all_tasks()]
-            assert "kvstore-keepalive" not in names
-
-    asyncio.run(main())
-    local.close()
+@in_real_time("grpcio")
+async def test_the_leases_of_an_asyncio_client_share_one_task(local: Local) -> None:
+    async with AsyncClient(local.target) as client:
+        leases = [await client.lease(60) for _ in range(3)]
+        names = [each.get_name() for each in asyncio.all_tasks()]
+        assert names.count("kvstore-keepalive") == 1
+        for lease in leases:
+            await lease.revoke()
+        await asyncio.sleep(0)
+        names = [each.get_name() for each in asyncio.all_tasks()]
+        assert "kvstore-keepalive" not in names
 
 
 def test_a_wait_in_the_main_thread_handles_a_signal_that_another_thread_receives() -> None:

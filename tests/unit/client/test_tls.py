@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import ssl
 import subprocess
@@ -11,7 +10,7 @@ import threading
 from codecs import BOM_UTF8
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import grpc
@@ -25,6 +24,7 @@ from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.clock import Clock
+from tests.support.event_loops import in_real_time
 from tests.support.servers import free_ports
 
 
@@ -150,16 +150,14 @@ def test_server_that_is_shutting_down_is_retried(ca: CertificateAuthority) -> No
     assert len(closed) == 3
 
 
-def test_asyncio_client_gives_the_same_diagnosis(
+@in_real_time("grpcio")
+async def test_asyncio_client_gives_the_same_diagnosis(
     ca: CertificateAuthority, other: CertificateAuthority
 ) -> None:
-    async def main(address: str) -> None:
+    with handshake_server(ca.issue("n1")) as address:
         async with AsyncClient(address, ca=other.file, timeout=20) as client:
             with pytest.raises(TlsError, match="but by CN=ours"):
                 await client.get("k")
-
-    with handshake_server(ca.issue("n1")) as address:
-        asyncio.run(main(address))
 
 
 def test_invalid_tls_files_are_rejected_by_the_constructor(
@@ -246,17 +244,14 @@ def test_forked_child_does_not_remove_parents_tunnel_socket() -> None:
     subprocess.run([sys.executable, "-c", FORKS], env=environment(), check=True, timeout=30)
 
 
-def test_verify_false_accepts_any_server_certificate(other: CertificateAuthority) -> None:
-    expired = other.issue("n1", ["elsewhere"], days=-1)
-    with server(expired) as port:
-        with Client(f"https://127.0.0.1:{port}", verify=False, timeout=20) as client:
-            assert client.get("k") is None
-
-        async def main() -> None:
-            async with AsyncClient(f"https://127.0.0.1:{port}", verify=False) as client:
-                assert await client.get("k", timeout=20) is None
-
-        asyncio.run(main())
+def test_verify_false_accepts_any_server_certificate(
+    client_type: Any, other: CertificateAuthority
+) -> None:
+    with (
+        server(other.issue("n1", ["elsewhere"], days=-1)) as port,
+        closing(client_type(f"https://127.0.0.1:{port}", verify=False)) as client,
+    ):
+        assert client.get("k") is None
 
 
 def test_files_saved_on_windows_are_accepted(

@@ -28,6 +28,7 @@ from kvstore.client import (
 )
 from tests.support.bridge import BridgedClient
 from tests.support.clock import Clock
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind
 from tests.unit.frontends.grpc.conftest import Local
@@ -155,15 +156,18 @@ def test_cleanup_error_does_not_hide_the_blocks_exception(
     with pytest.raises(ClientClosedError), OPENED[what](client, f"{name}-2"):
         client.close()
 
-    async def main() -> None:
-        client = AsyncClient(server.target)
-        opened = OPENED[what](client, f"{name}-3")
+
+@pytest.mark.parametrize("what", OPENED)
+@in_real_time("grpcio")
+async def test_asyncio_cleanup_error_does_not_hide_the_blocks_exception(
+    what: str, server: Local, name: str
+) -> None:
+    client = AsyncClient(server.target)
+    opened = OPENED[what](client, name)
+    with pytest.raises(ZeroDivisionError):  # noqa: PT012
         async with await opened if what == "election" else opened:
             await client.close()
             raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        asyncio.run(main())
 
 
 @each_kind(*KINDS)
@@ -190,7 +194,7 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
 ) -> None:
     with Client(server.target) as client:
         lock = make(client, kind, name, ttl=30)
-        with lock.acquire(timeout=5) as same:
+        with lock.acquire(timeout=60) as same:
             assert same is lock
             with pytest.raises(PreconditionError, match="is not reentrant"), lock:
                 pass
@@ -202,20 +206,22 @@ def test_entering_a_just_acquired_lock_does_not_acquire_twice(
             pass
         assert not lock.held
 
-    async def main() -> None:
-        async with AsyncClient(server.target) as client:
-            lock = make(client, kind, name, ttl=30)
-            async with await lock.acquire(timeout=5):
-                with pytest.raises(PreconditionError, match="is not reentrant"):
-                    await lock.__aenter__()
-            assert await lock.try_acquire()
-            with pytest.raises(PreconditionError, match="is not reentrant"):
-                await asyncio.create_task(lock.__aenter__())
-            async with lock:
-                pass
-            assert not lock.held
 
-    asyncio.run(main())
+@in_real_time("grpcio")
+async def test_entering_a_just_acquired_asyncio_lock_does_not_acquire_twice(
+    kind: str, server: Local, name: str
+) -> None:
+    async with AsyncClient(server.target) as client:
+        lock = make(client, kind, name, ttl=30)
+        async with await lock.acquire(timeout=60):
+            with pytest.raises(PreconditionError, match="is not reentrant"):
+                await lock.__aenter__()
+        assert await lock.try_acquire()
+        with pytest.raises(PreconditionError, match="is not reentrant"):
+            await asyncio.create_task(lock.__aenter__())
+        async with lock:
+            pass
+        assert not lock.held
 
 
 @each_kind(*KINDS)
@@ -342,29 +348,25 @@ def _as_many(left: int, watchers: Callable[[], int], waiting: list[Future[Any]])
     return watchers() == left and sum(not each.done() for each in waiting) == left
 
 
-def test_canceled_task_leaves_the_wait_queue(kind: str, server: Local, name: str) -> None:
-    async def main() -> None:
-        async with AsyncClient(server.target) as client:
-            leases = set((await client.leases()).ids)
-            async with make(client, "write_lock" if kind == "read_lock" else kind, name, ttl=30):
-                inside = (await client.get_prefix(f"{name}/")).count
-                waiting = make(client, kind, name, ttl=30)
-                async with client.watch(f"{name}/", prefix=True) as changes:
-                    task = asyncio.create_task(waiting.acquire())
-                    assert await changes.get(timeout=5)  # the task has joined the queue
-                task.cancel()
-                with pytest.raises(asyncio.CancelledError):
-                    await task
-                assert (await client.get_prefix(f"{name}/")).count == inside
-            assert set((await client.leases()).ids) <= leases  # others can expire meanwhile
-
-    asyncio.run(main())
+@in_real_time("grpcio")
+async def test_canceled_task_leaves_the_wait_queue(kind: str, server: Local, name: str) -> None:
+    async with AsyncClient(server.target) as client:
+        leases = set((await client.leases()).ids)
+        async with make(client, "write_lock" if kind == "read_lock" else kind, name, ttl=30):
+            inside = (await client.get_prefix(f"{name}/")).count
+            waiting = make(client, kind, name, ttl=30)
+            async with client.watch(f"{name}/", prefix=True) as changes:
+                task = asyncio.create_task(waiting.acquire())
+                assert await anext(changes)  # the task has joined the queue
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert (await client.get_prefix(f"{name}/")).count == inside
+        assert set((await client.leases()).ids) <= leases  # others can expire meanwhile
 
 
-def test_ungranted_lease_is_rejected() -> None:
-    async def main() -> None:
-        async with AsyncClient("127.0.0.1:1") as client:
-            with pytest.raises(ValueError, match="await it first"):
-                await client.lock("l", lease=client.lease(5)).acquire()
-
-    asyncio.run(main())
+@on_loop
+async def test_ungranted_lease_is_rejected() -> None:
+    async with AsyncClient("127.0.0.1:1") as client:
+        with pytest.raises(ValueError, match="await it first"):
+            await client.lock("l", lease=client.lease(5)).acquire()

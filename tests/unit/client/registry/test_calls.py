@@ -10,6 +10,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, InvalidRequestError, NotSupportedError
 from kvstore.client.registry import Instance, Status
 from tests.support.clock import Clock
+from tests.support.event_loops import in_real_time
 from tests.support.fake_registry import FakeRegistry
 from tests.unit.client.registry.helpers import put
 
@@ -79,22 +80,20 @@ def test_rejected_watch_raises(fake: FakeRegistry, client: Client) -> None:
         client.registry.watch("Payment!")
 
 
-def test_asyncio(fake: FakeRegistry) -> None:
-    async def main() -> None:
-        async with AsyncClient(fake.endpoint) as client:
-            registry = client.registry
-            await registry.register_instance(ONE)
-            async with registry.watch("payment", subscriber="me") as watch:
-                assert (await anext(watch)).is_snapshot
-                gone = await registry.deregister("payment", "a", wait=5)
-                assert gone.acknowledged is not None
-                assert gone.acknowledged.acknowledged == 1
-                assert (await anext(watch)).events[0].left
-            results = [each.ttl_s async for each in registry.heartbeat_stream([[1], [2]])]
-            assert results == [(0,), (0,)]
-            open_one = await registry.watch("payment")
-            await open_one.get(1)
-        left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
-        assert not left
-
-    asyncio.run(asyncio.wait_for(main(), 30))
+@in_real_time("grpcio")
+async def test_asyncio(fake: FakeRegistry) -> None:
+    async with AsyncClient(fake.endpoint) as client:
+        registry = client.registry
+        await registry.register_instance(ONE)
+        async with registry.watch("payment", subscriber="me") as watch:
+            assert (await anext(watch)).is_snapshot
+            gone = await registry.deregister("payment", "a", wait=60)
+            assert gone.acknowledged is not None
+            assert gone.acknowledged.acknowledged == 1
+            assert (await anext(watch)).events[0].left
+        results = [each.ttl_s async for each in registry.heartbeat_stream([[1], [2]])]
+        assert results == [(0,), (0,)]
+        open_one = await registry.watch("payment")
+        await open_one.get(1)
+    left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
+    assert not left

@@ -14,6 +14,7 @@ from kvstore.client.registry import (
 )
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from tests.support.clock import Clock
+from tests.support.event_loops import on_loop
 
 
 class Channel:
@@ -87,21 +88,19 @@ def test_returning_instance_keeps_its_channel() -> None:
     assert not resolver._callbacks  # otherwise the resolver would keep the pool alive
 
 
-def test_asyncio() -> None:
-    async def main() -> None:
-        clock = Clock()
-        a, b = instance("a"), instance("b")
-        resolver = resolver_of(a, b)
-        pool = AsyncChannelPool(resolver, AwaitedChannel, linger_s=1, clock=clock)
-        first, second = pool.channel(a), pool.channel(b)
-        set_instances(resolver, b)
-        clock.now = 2.0
-        pool.channel(b)
-        await asyncio.sleep(0)
-        assert first.closed
-        assert not second.closed
-        await pool.close()
-        assert second.closed
-        assert not resolver._callbacks
-
-    asyncio.run(main())
+@on_loop
+async def test_asyncio() -> None:
+    clock = Clock()
+    a, b = instance("a"), instance("b")
+    resolver = resolver_of(a, b)
+    pool = AsyncChannelPool(resolver, AwaitedChannel, linger_s=1, clock=clock)
+    first, second = pool.channel(a), pool.channel(b)
+    set_instances(resolver, b)
+    clock.now = 2.0
+    pool.channel(b)
+    await asyncio.sleep(0)
+    assert first.closed
+    assert not second.closed
+    await pool.close()
+    assert second.closed
+    assert not resolver._callbacks

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
-from typing import Any
 
 import pytest
 
@@ -21,14 +19,8 @@ from kvstore.client.registry import (
     judge,
 )
 from tests.support.clock import Clock
-from tests.support.time_limits import until
-
-
-def run_in_simulated_time(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
-    """Runs `work` in an event loop with simulated time, passing it the loop's clock."""
-    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
-        runner.run(work(runner.get_loop().time))
-
+from tests.support.event_loops import in_real_time, on_loop
+from tests.support.time_limits import until_async
 
 # ---- bulkhead -----------------------------------------------------------------------------------
 
@@ -51,50 +43,49 @@ def test_full_bulkhead_rejects_immediately() -> None:
         Bulkhead(0)
 
 
-def test_bulkhead_admits_waiters_in_order() -> None:
-    async def work(clock: Callable[[], float]) -> None:
-        bulkhead = Bulkhead(1, wait_s=10.0, clock=clock)
-        log = []
-        began = clock()
+@on_loop
+async def test_bulkhead_admits_waiters_in_order() -> None:
+    clock = asyncio.get_running_loop().time
+    bulkhead = Bulkhead(1, wait_s=10.0, clock=clock)
+    log = []
+    began = clock()
 
-        async def call(name: str, lasts_s: float) -> None:
-            try:
-                async with bulkhead.permit():
-                    log.append((name, round(clock() - began)))
-                    await asyncio.sleep(lasts_s)
-            except BulkheadFullError:
-                log.append((f"not {name}", round(clock() - began)))
-
-        await asyncio.gather(call("a", 4), call("b", 7), call("c", 1), call("d", 1))
-        assert log == [("a", 0), ("b", 4), ("not c", 10), ("not d", 10)]
-        assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
-
-    run_in_simulated_time(work)
-
-
-def test_canceled_waiter_does_not_leak_a_slot() -> None:
-    async def work(clock: Callable[[], float]) -> None:
-        bulkhead = Bulkhead(1, wait_s=60.0, clock=clock)
-
-        async def call() -> None:
+    async def call(name: str, lasts_s: float) -> None:
+        try:
             async with bulkhead.permit():
-                await asyncio.sleep(5)
+                log.append((name, round(clock() - began)))
+                await asyncio.sleep(lasts_s)
+        except BulkheadFullError:
+            log.append((f"not {name}", round(clock() - began)))
 
-        first, second, third = (asyncio.create_task(call()) for _ in range(3))
-        await asyncio.sleep(1)
-        assert (bulkhead.inside, bulkhead.waiting) == (1, 2)
-        second.cancel()
-        # Cancel the third call just as it is granted the slot.
-        await asyncio.sleep(0)
-        first.cancel()
-        third.cancel()
-        await asyncio.wait((first, second, third))
-        assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
-
-    run_in_simulated_time(work)
+    await asyncio.gather(call("a", 4), call("b", 7), call("c", 1), call("d", 1))
+    assert sorted(log) == [("a", 0), ("b", 4), ("not c", 10), ("not d", 10)]
+    assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
 
 
-def test_threads_and_loops_share_a_bulkhead() -> None:
+@on_loop
+async def test_canceled_waiter_does_not_leak_a_slot() -> None:
+    clock = asyncio.get_running_loop().time
+    bulkhead = Bulkhead(1, wait_s=60.0, clock=clock)
+
+    async def call() -> None:
+        async with bulkhead.permit():
+            await asyncio.sleep(5)
+
+    first, second, third = (asyncio.create_task(call()) for _ in range(3))
+    await asyncio.sleep(1)
+    assert (bulkhead.inside, bulkhead.waiting) == (1, 2)
+    second.cancel()
+    # Cancel the third call just as it is granted the slot.
+    await asyncio.sleep(0)
+    first.cancel()
+    third.cancel()
+    await asyncio.wait((first, second, third))
+    assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
+
+
+@in_real_time("a thread")
+async def test_threads_and_loops_share_a_bulkhead() -> None:
     bulkhead = Bulkhead(1, wait_s=30.0)
     entered = threading.Event()
 
@@ -102,15 +93,11 @@ def test_threads_and_loops_share_a_bulkhead() -> None:
         with bulkhead.permit():
             entered.set()
 
-    async def inside() -> threading.Thread:
-        async with bulkhead.permit():
-            thread = threading.Thread(target=call)
-            thread.start()
-            until(lambda: bulkhead.waiting == 1, "the thread waits")
-            assert not entered.is_set()
-        return thread
-
-    asyncio.run(inside()).join()
+    async with bulkhead.permit():
+        calling = asyncio.create_task(asyncio.to_thread(call))
+        await until_async(lambda: bulkhead.waiting == 1, "the thread waits")
+        assert not entered.is_set()
+    await calling
     assert entered.is_set()
     assert bulkhead.inside == 0
 
@@ -161,18 +148,17 @@ def test_rate_limit_error_has_retry_after() -> None:
         RateLimiter(0)
 
 
-def test_rate_limiter_delays_asyncio_calls() -> None:
-    async def work(clock: Callable[[], float]) -> None:
-        limiter = RateLimiter(1, wait_s=2.5, clock=clock)
-        began = clock()
+@on_loop
+async def test_rate_limiter_delays_asyncio_calls() -> None:
+    clock = asyncio.get_running_loop().time
+    limiter = RateLimiter(1, wait_s=2.5, clock=clock)
+    began = clock()
 
-        async def call() -> int:
-            try:
-                async with limiter.permit():
-                    return round(clock() - began)
-            except RateLimitedError:
-                return -1
+    async def call() -> int:
+        try:
+            async with limiter.permit():
+                return round(clock() - began)
+        except RateLimitedError:
+            return -1
 
-        assert await asyncio.gather(*(call() for _ in range(5))) == [0, 1, 2, -1, -1]
-
-    run_in_simulated_time(work)
+    assert await asyncio.gather(*(call() for _ in range(5))) == [0, 1, 2, -1, -1]

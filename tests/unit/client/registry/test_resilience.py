@@ -32,6 +32,7 @@ from kvstore.client.registry import (
     timeout_s,
 )
 from tests.support.clock import Clock
+from tests.support.event_loops import run_simulated
 from tests.unit.client.sizes import for_examples
 
 
@@ -177,7 +178,7 @@ def test_tasks_inherit_a_deadline_and_threads_do_not() -> None:
             task = asyncio.create_task(child())
         await task
 
-    asyncio.run(main())
+    run_simulated(main())
     with deadline(60):
         thread = threading.Thread(target=lambda: found.append(timeout_s()))
         thread.start()

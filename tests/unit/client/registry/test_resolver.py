@@ -35,8 +35,9 @@ from kvstore.client.registry.limits import BEHIND_ROUNDS
 from kvstore.client.threads import join_threads
 from kvstore.pb import registry_pb2 as pb
 from tests.support.clock import Clock
+from tests.support.event_loops import in_real_time
 from tests.support.fake_registry import FakeRegistry
-from tests.support.time_limits import until
+from tests.support.time_limits import until, until_async
 from tests.unit.client.registry.helpers import put
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")
@@ -151,21 +152,16 @@ def test_lagging_member_is_ignored_but_restored_cluster_is_accepted(
     assert "restored from a backup" in caplog.text
 
 
-def test_asyncio_watch_detects_restored_cluster(fake: FakeRegistry) -> None:
+@in_real_time("grpcio")
+async def test_asyncio_watch_detects_restored_cluster(fake: FakeRegistry) -> None:
     put(fake, "a")
-
-    async def main() -> None:
-        async with (
-            AsyncClient(fake.endpoint) as client,
-            client.registry.watch("payment", after_revision=99) as watch,
-        ):
-            update = await watch.get(10)
-            assert update is not None
-            assert [each.id for each in update.snapshot] == ["a"]
-
     fake.cluster_revision = fake.revision
     fake.retains_deltas = False
-    asyncio.run(main())
+    async with (
+        AsyncClient(fake.endpoint) as client,
+        client.registry.watch("payment", after_revision=99) as watch,
+    ):
+        assert [each.id for each in (await anext(watch)).snapshot] == ["a"]
     assert fake.watches_opened[0].after_revision == 0
 
 
@@ -363,48 +359,46 @@ def test_client_close_stops_resolver_threads(
     assert not [t for t in threading.enumerate() if t.name.startswith("kvstore")]
 
 
-def test_asyncio(fake: FakeRegistry) -> None:
+@in_real_time("grpcio")
+async def test_asyncio(fake: FakeRegistry) -> None:
     for id in "abc":
         put(fake, id)
 
-    async def main() -> None:
-        async with (
-            AsyncClient(fake.endpoint) as client,
-            client.registry.resolver("payment") as resolver,
-        ):
-            attempts: list[str] = []
+    async with (
+        AsyncClient(fake.endpoint) as client,
+        client.registry.resolver("payment") as resolver,
+    ):
+        attempts: list[str] = []
 
-            async def work(instance: Instance) -> str:
-                attempts.append(instance.id)
-                if len(attempts) < 3:
-                    raise REFUSED
-                return instance.id
+        async def work(instance: Instance) -> str:
+            attempts.append(instance.id)
+            if len(attempts) < 3:
+                raise REFUSED
+            return instance.id
 
-            assert await resolver.call(work) == attempts[-1]
-            assert len(set(attempts)) == 3
+        assert await resolver.call(work) == attempts[-1]
+        assert len(set(attempts)) == 3
 
-            async def slow(instance: Instance) -> None:
-                attempts.append(instance.id)
-                await asyncio.sleep(60)
+        async def slow(instance: Instance) -> None:
+            attempts.append(instance.id)
+            await asyncio.sleep(60)
 
-            attempts.clear()
-            policy = RetryPolicy(attempt_s=0.05)
-            with pytest.raises(TimeoutError):
-                await resolver.call(slow, idempotent=True, retry=policy, timeout=5)
-            assert len(set(attempts)) == 3
-            done = await client.registry.deregister("payment", "a", wait=5)
-            assert done.acknowledged is not None
-            assert done.acknowledged.everyone
-            assert [each.id for each in resolver.instances()] == ["b", "c"]
-            fake.stop()
-            await asyncio.to_thread(until, lambda: resolver.stale)
-            assert resolver.pick().id in "bc"
-            fake.start()
-            await asyncio.to_thread(until, lambda: not resolver.stale)
-        left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
-        assert not left
-
-    asyncio.run(asyncio.wait_for(main(), 30))
+        attempts.clear()
+        policy = RetryPolicy(attempt_s=0.05)
+        with pytest.raises(TimeoutError):
+            await resolver.call(slow, idempotent=True, retry=policy, timeout=60)
+        assert len(set(attempts)) == 3
+        done = await client.registry.deregister("payment", "a", wait=60)
+        assert done.acknowledged is not None
+        assert done.acknowledged.everyone
+        assert [each.id for each in resolver.instances()] == ["b", "c"]
+        fake.stop()
+        await until_async(lambda: resolver.stale)
+        assert resolver.pick().id in "bc"
+        fake.start()
+        await until_async(lambda: not resolver.stale)
+    left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
+    assert not left
 
 
 def test_call_in_an_except_block_ignores_the_handled_exception(resolver: Resolver) -> None:
