@@ -265,8 +265,19 @@ def test_timeout_does_not_cover_a_large_response_body(site: Site, clock: Clock, 
 
 def test_total_timeout_of_aiohttp_ends_the_retries(site: Site, clock: Clock) -> None:
     slow, good = site.add("hang"), site.add()
-    with clock.expiring(1, once=lambda: slow.received), pytest.raises(TimeoutError):
-        site.in_order(Aiohttp).send("GET", URL, timeout=aiohttp.ClientTimeout(total=1))
+    caller = site.in_order(Aiohttp)
+
+    async def delay(request, handler):
+        clock.advance(0.5)  # the session's timer starts before the service's deadline
+        return await handler(request)
+
+    async def get() -> None:
+        timeout = aiohttp.ClientTimeout(total=1)
+        await caller.session.get(URL, timeout=timeout, middlewares=[delay, caller.middleware])
+
+    slow.on_stall = lambda: clock.advance(0.5)
+    with pytest.raises(TimeoutError):
+        caller.runner.run(get())
     assert good.connections == 0
 
 

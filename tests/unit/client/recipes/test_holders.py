@@ -119,6 +119,7 @@ def test_wait_lost_returns_after_revoke_and_after_client_close(
     clock: Clock, client: Any, spawn: Spawn
 ) -> None:
     ours, left = client.lease(30, keep_alive=False), client.lease(600)
+    assert ours.wait_lost(0) is False
     waiting = spawn(ours.wait_lost)
     until(lambda: clock.is_waiting(30))
     ours.revoke()

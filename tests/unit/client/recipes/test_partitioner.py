@@ -95,6 +95,18 @@ def test_items_are_handed_over_when_a_member_joins(
     assert client.get_prefix(f"{name}/").count == 0
 
 
+def test_acquire_returns_while_items_remain_to_be_released(
+    client: Any, other: Any, name: str
+) -> None:
+    """Waiting for new items first could deadlock with the member that needs the old ones."""
+    with client.partitioner(name, "ab", ttl=30) as ours:
+        ours.acquire()
+        with other.partitioner(name, "ab", ttl=30):
+            ours.release([])
+            assert len(ours.acquire()) == 2
+            assert (ours.state, len(ours.leaving)) == (PartitionState.RELEASE, 1)
+
+
 def test_items_of_a_crashed_member_are_taken_over(client: Any, other: Any, name: str) -> None:
     items = [f"{i}" for i in range(4)]
     one, two = client.partitioner(name, items, ttl=30), other.partitioner(name, items, ttl=30)

@@ -82,13 +82,15 @@ def test_each_entry_goes_to_one_consumer(
 
 @each_kind(*QUEUES)
 def test_waiting_consumers_are_served_in_order(
-    client: Any, other: Any, spawn: Spawn, name: str, kind: str
+    clock: Clock, client: Any, other: Any, spawn: Spawn, name: str, kind: str
 ) -> None:
     waiting = []
     for i in range(3):
         waiting.append(spawn(take, getattr(other, kind)(name, ttl=30), kind, 10))
         until(lambda i=i: len(queue_keys(client, name)) == i + 1)  # type: ignore[misc]
     queue = getattr(client, kind)(name)
+    with clock.skipping(1):
+        assert queue.get(timeout=1) is None
     for i in range(3):
         queue.put(str(i))
         assert waiting[i].result(30) == b"%d" % i

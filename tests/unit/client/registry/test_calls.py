@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
 
-from kvstore.client import AsyncClient, Client, InvalidRequestError, NotSupportedError
+from kvstore.client import (
+    AsyncClient,
+    Client,
+    ClientClosedError,
+    InvalidRequestError,
+    NotSupportedError,
+)
 from kvstore.client.registry import Instance, Status
 from tests.support.clock import Clock
 from tests.support.event_loops import in_real_time
 from tests.support.fake_registry import FakeRegistry
+from tests.support.time_limits import until
 from tests.unit.client.registry.helpers import put
 
 ONE = Instance(service="payment", id="a", address="10.0.0.1", ports={"http": 80}, zone="z1")
@@ -41,6 +49,17 @@ def test_rejected_request_raises_typed_error_with_reason(client: Client) -> None
         client.registry.list_namespaces()
     with pytest.raises(ValueError, match="one of"):
         client.registry.set_status("payment", "a")
+
+
+def test_closing_the_client_fails_a_call_in_flight(fake: FakeRegistry, client: Client) -> None:
+    fake.busy = True
+    with ThreadPoolExecutor(1) as thread:
+        registering = thread.submit(client.registry.register_instance, ONE)
+        until(lambda: fake.registering)
+        client.close()
+        with pytest.raises(ClientClosedError) as raised:
+            registering.result()
+    assert not raised.value.outcome_known
 
 
 def test_heartbeats_over_a_stream(client: Client) -> None:

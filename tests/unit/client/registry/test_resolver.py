@@ -7,11 +7,12 @@ import errno
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
-from kvstore.client import AsyncClient, Client, ClientClosedError, DeadlineError
+from kvstore.client import AsyncClient, Client, ClientClosedError, DeadlineError, UnavailableError
 from kvstore.client.registry import (
     NO_RETRY,
     Change,
@@ -73,6 +74,18 @@ def test_changes_arrive_and_are_acknowledged(fake: FakeRegistry, resolver: Resol
     assert [each.id for each in gone.left] == ["c"]
     assert [each.weight for each in changed.changed] == [7]
     until(lambda: list(fake.acked.values()) == [fake.revision])
+
+
+def test_acknowledgments_resume_after_one_cannot_be_sent(
+    fake: FakeRegistry, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failing = Mock(side_effect=UnavailableError("cannot start a thread"))
+    monkeypatch.setattr(client._connection, "send_nowait", failing)
+    with client.registry.resolver("payment"):
+        until(lambda: failing.called)
+        monkeypatch.undo()
+        put(fake, "a")
+        until(lambda: list(fake.acked.values()) == [fake.revision])
 
 
 def test_instance_is_not_picked_after_deregister_returns(
