@@ -16,7 +16,7 @@ from kvstore.client.blocking.platform import Signal
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from tests.support.clock import time_left_s
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 _SERVICE = "kvstore.registry.v1.Registry"
 _STREAMS = {"Watch": "unary_stream", "HeartbeatStream": "stream_stream"}

@@ -18,7 +18,7 @@ from kvstore.client.limits import KEEP_ALIVE_RETRY_S, SHUTDOWN_TIMEOUT_S
 from kvstore.client.threads import Stream, close_channels
 from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.unit.client.sizes import sized
 from tests.unit.frontends.grpc.conftest import Local

@@ -25,7 +25,7 @@ from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.clock import Clock
 from tests.support.event_loops import in_real_time
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(scope="module")

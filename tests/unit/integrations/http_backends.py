@@ -12,7 +12,7 @@ from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
-from tests.support.servers import free_ports
+from tests.support.ports import free_ports
 
 __all__ = ("Backend", "Received")
 

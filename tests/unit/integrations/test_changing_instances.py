@@ -314,7 +314,8 @@ def test_grpc_fails_over_and_sends_nothing_twice(
             return [await call(b"a", timeout=30) for _ in range(calls)]
 
     if asynchronous:
-        responses = asyncio.run(main())
+        with asyncio.Runner(loop_factory=site.clock.new_loop) as runner:
+            responses = runner.run(main())
     else:
         with site.client.registry.resolver("payment") as resolver, resolver.channel() as channel:
             call = channel.unary_unary("/s/Echo")
