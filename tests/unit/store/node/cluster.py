@@ -21,6 +21,7 @@ from kvstore.store.node.timing import Timing
 from kvstore.store.statemachine import CommandKind, Member, StateMachine, StateView
 from kvstore.store.storage.wal import WalBatch
 from kvstore.store.watch.hub import WatchHub
+from raft.limits import APPEND_BYTES_MAX, INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
 from raft.messages import Message, from_wire, to_wire
 from raft.node import Config, Persist, RaftNode
 from raft.types import Entry, HardState, Role, SnapshotMeta
@@ -105,7 +106,7 @@ class Peer:
         rng = random.Random(f"{self.cluster.seed}/{self.id}/{self.cluster.starts}")
         self.cluster.starts += 1
         raft = RaftNode(
-            Config(self.id, random=lambda n: rng.randrange(n)),
+            Config(self.id, random=lambda n: rng.randrange(n), **self.cluster.raft_limits),
             hard_state=hard_state._replace(commit=commit),
             conf=machine.conf_state(),
             snapshot=self.disk.base,
@@ -211,7 +212,13 @@ class Peer:
 class Cluster:
     """Members 1…n, a clock, and a network that can be partitioned."""
 
-    def __init__(self, size: int = 3, *, seed: int = 1, catchup: int = 50) -> None:
+    def __init__(self, size: int = 3, *, seed: int = 1, catchup: int = 50, scale: int = 1) -> None:
+        """`scale` divides Raft's size limits, so that less data reaches them."""
+        self.raft_limits = {
+            "max_append_bytes": APPEND_BYTES_MAX // scale,
+            "max_inflight_bytes": INFLIGHT_BYTES_MAX // scale,
+            "max_uncommitted_bytes": UNCOMMITTED_BYTES_MAX // scale,
+        }
         self.seed = seed
         self.starts = 0
         self.now = 100.0

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from kvstore.errors import EtcdError
@@ -130,6 +131,28 @@ async def running(
         yield nodes
     finally:
         await nodes.stop_all()
+
+
+async def crash(node: Node) -> None:
+    """Stops a member without a leadership transfer, and leaves its store marked as in use."""
+    await node.background_tasks.stop()
+    await node.runtime.stop(clean=False)
+
+
+def stall(worker: Any) -> Callable[[], None]:
+    """Holds back a `ThreadWorker`'s new jobs, and returns a function that releases them.
+
+    Unlike a job that blocks its thread, this lets simulated time pass.
+    """
+    queue, held = worker._jobs, []
+    worker._jobs = SimpleNamespace(put=held.append, get=queue.get)
+
+    def release() -> None:
+        worker._jobs = queue
+        for job in held:
+            queue.put(job)
+
+    return release
 
 
 async def put(node: Node, key: bytes, value: bytes = b"v", lease: int = 0) -> int:

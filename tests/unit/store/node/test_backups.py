@@ -41,6 +41,7 @@ async def follower_of(nodes: Nodes) -> tuple[Node, Node]:
 @asynccontextmanager
 async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]:
     """Blocks any thread that calls a method. Yields a function that returns whether one has."""
+    asyncio.get_running_loop().count_real_time()
     reached, release = threading.Event(), threading.Event()
     method = getattr(owner, name)
 

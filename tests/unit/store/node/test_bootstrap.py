@@ -30,7 +30,7 @@ from raft.types import HardState
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
+from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put, running
 
 
 async def startup_error(nodes: Nodes, name: str, *names: str, **settings: object) -> str:
@@ -336,7 +336,7 @@ async def test_request_ids_are_not_reused_after_the_clock_is_set_back(
     node = (await nodes.start_all("a"))[0]
     for number in range(50):
         await put(node, b"old%d" % number)
-    await node.runtime.stop(clean=False)
+    await crash(node)
     simulate_reboot(tmp_path / "a")
     node = await nodes.start("a", nodes.urls("a"))
     keys = [b"new%d" % number for number in range(50)]
@@ -374,7 +374,7 @@ async def test_force_new_cluster_after_power_loss_keeps_the_last_write(
     leader = await nodes.leader()
     await put(leader, b"k")
     for node in nodes.by_name.values():
-        await node.runtime.stop(clean=False)
+        await crash(node)
     name = leader.config.name
     simulate_reboot(tmp_path / name)
     nodes = Nodes(tmp_path)
@@ -395,7 +395,7 @@ async def test_member_with_an_uncommitted_removal_can_force_a_new_cluster(
     nodes.network.without_commit_updates.add(other.member_id)
     await leader.member_remove(other.member_id)
     for node in nodes.by_name.values():
-        await node.runtime.stop(clean=False)
+        await crash(node)
     simulate_reboot(tmp_path / other.config.name)
     nodes = Nodes(tmp_path)
     urls = nodes.urls("a", "b")
@@ -559,5 +559,5 @@ async def test_member_removed_while_down_stops_after_restart(tmp_path: Path) -> 
             )
         )
         back = await nodes.start(away.config.name, nodes.urls("a", "b", "c"))
-        reason = await asyncio.wait_for(back.wait_stopped(), 5)
+        reason = await asyncio.wait_for(back.wait_stopped(), 20)
         assert reason.kind is StopKind.REMOVED

@@ -12,6 +12,7 @@ from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import Member
 from raft.messages import ForwardProposal
 from raft.types import ConfChangeKind
+from tests.unit.sizes import seeds
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 
@@ -151,7 +152,7 @@ def test_completed_writes_are_not_retained() -> None:
 
 
 @pytest.mark.parametrize("cuts", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(1, 4))
 def test_frequent_leader_changes_neither_lose_nor_duplicate_writes(seed: int, cuts: bool) -> None:
     """Every write is applied once. Only those lost in a partition may time out."""
     chance = random.Random(seed)

@@ -16,7 +16,7 @@ from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot, store_path
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
+from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -74,7 +74,7 @@ async def test_full_disk_during_store_rebuild_is_recoverable(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
-        await node.runtime.stop(clean=False)
+        await crash(node)
         simulate_reboot(tmp_path / "a")
         for point in ("rebuild.piece", "swap.after_rename", "store.after_mark"):
             arm(f"{point}=enospc:1")

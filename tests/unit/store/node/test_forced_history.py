@@ -15,7 +15,7 @@ from kvstore.store.peers.wire import MessageFrames, Purpose
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put
+from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put
 from tests.unit.store.node.test_peer_history import has_published
 
 
@@ -76,7 +76,7 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
             await assert_rejected(old.by_name["e"], node)
 
         # After a power loss, the store is rebuilt from a state that still has the old members.
-        await survivor.runtime.stop(clean=False)
+        await crash(survivor)
         simulate_reboot(tmp_path / "a")
         survivor = await new.start("a", old.urls(*"abc"))
         assert len(survivor.runtime.opened.machine.removed_members) == 2

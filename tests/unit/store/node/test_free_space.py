@@ -4,8 +4,6 @@ automatically."""
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,7 +15,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import StorageError
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import put, running
+from tests.unit.store.node.nodes import put, running, stall
 
 
 @pytest.fixture(autouse=True)
@@ -205,13 +203,6 @@ QUICK = {"heartbeat_ms": 20, "election_ms": 200}
 """Settings with which a disk is considered stalled after one second."""
 
 
-def stall_disk(node: Node) -> Callable[[], None]:
-    """Blocks the member's WAL writes and returns a function that unblocks them."""
-    released = threading.Event()
-    node.runtime.loop.disk.submit(released.wait, lambda _value, _error: None)
-    return released.set
-
-
 @on_loop
 @pytest.mark.parametrize("leads", [True, False])
 async def test_cluster_continues_without_a_member_with_a_stalled_disk(
@@ -221,7 +212,7 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
         leader = await nodes.leader()
         stalled = leader if leads else next(n for n in nodes.by_name.values() if n is not leader)
         others = [node for node in nodes.by_name.values() if node is not stalled]
-        unblock = stall_disk(stalled)
+        unblock = stall(stalled.runtime.loop.disk)
         try:
             await put(others[0], b"k")
             await until_async(lambda: stalled.fenced)
@@ -255,7 +246,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        unblock = stall_disk(node)
+        unblock = stall(node.runtime.loop.disk)
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
             await until_async(lambda: node.runtime.disk_monitor.write_error)
@@ -276,13 +267,13 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
 async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
-        released = threading.Event()
-        leader.runtime.free_disk_bytes = lambda: released.wait() and ENOUGH_FREE_DISK_BYTES
+        unblock = stall(leader.runtime._log_reads)
         try:
             await until_async(lambda: leader.fenced)
-            assert leader.free_disk_bytes() > 0, "reading the free space must not block"
+            free(leader, 2**50)
+            assert 0 < leader.free_disk_bytes() < 2**50, "reading the free space must not query it"
         finally:
-            released.set()
+            unblock()
         await until_async(lambda: not leader.fenced and leader.leader_id)
         assert await put_error(leader) is None
 
@@ -291,7 +282,7 @@ async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) 
 async def test_member_stops_even_if_its_disk_is_stalled(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name.pop("a")
-        unblock = stall_disk(node)
+        unblock = stall(node.runtime.loop.disk)
         try:
             with pytest.raises(StorageError, match="waiting for a WAL write"):
                 await node.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from kvstore.store.peers.network import TcpNetwork
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import scramble_store, simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
+from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -54,11 +55,12 @@ async def test_member_votes_while_extracting_a_snapshot(
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         old, name = await leave_one_behind(nodes)
         monkeypatch.setattr(MemberFiles, "extract_store", slowly)
+        asyncio.get_running_loop().count_real_time()
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         try:
             await until_async(started.is_set)
             # Avoid `stop`, because the old leader would transfer leadership and vote.
-            await nodes.by_name.pop(old.config.name).runtime.stop(clean=False)
+            await crash(nodes.by_name.pop(old.config.name))
             new = await nodes.leader()
             assert new is not back
         finally:
@@ -97,7 +99,7 @@ async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_install
         await until_async(
             lambda: back.revision == leader.revision and not back.runtime.snapshots.due()
         )
-        await back.runtime.stop(clean=False)
+        await crash(back)
         simulate_reboot(tmp_path / name)
         scramble_store(tmp_path / name)
         corrupt(sorted((tmp_path / name / "member" / "snap").glob("*.kvs"))[-1 - damaged])
@@ -115,7 +117,7 @@ async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power
         await put(node, b"k")
         await until_async(lambda: not node.runtime.snapshots.due())
         await put(node, b"later")
-        await node.runtime.stop(clean=False)
+        await crash(node)
         simulate_reboot(tmp_path / "a")
         scramble_store(tmp_path / "a")
         corrupt(sorted((tmp_path / "a" / "member" / "snap").glob("*.kvs"))[-1 - damaged])

@@ -19,6 +19,7 @@ from kvstore.store.node.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from raft.messages import Message, ReadReply
 from raft.types import ConfChangeKind
+from tests.unit.sizes import nightly
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 
@@ -337,16 +338,17 @@ def test_writes_are_rejected_when_applying_lags_too_far() -> None:
     assert cluster.put(leader, b"k").error == errors.TOO_MANY_REQUESTS
 
 
-def test_writes_wait_while_too_much_is_uncommitted() -> None:
+@pytest.mark.parametrize("scale", [64, nightly(1)])
+def test_writes_wait_while_too_much_is_uncommitted(scale: int) -> None:
     """The leader's log holds at most 64 MiB of uncommitted entries. Further writes stay queued."""
-    cluster = Cluster(3)
+    cluster = Cluster(3, scale=scale)
     leader = cluster.elect()
     followers = [peer for peer in cluster.peers.values() if peer is not leader]
     for peer in followers:
         peer.slow_disk = True
     outcomes = []
     for number in range(80):
-        outcomes.append(cluster.put(leader, b"%d" % number, bytes(1_000_000)))
+        outcomes.append(cluster.put(leader, b"%d" % number, bytes(1_000_000 // scale)))
         cluster.settle()
     assert leader.core.proposals.queued > 5
     assert not leader.core.has_work, "the loop would spin until the followers have persisted"

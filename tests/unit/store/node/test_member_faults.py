@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import run
+from tests.unit.sizes import seeds
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 REGISTER = b"register"
@@ -106,7 +107,7 @@ class Walk:
         return leader
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(2, 8))
 def test_a_random_walk(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(3000):

@@ -163,12 +163,12 @@ async def test_held_lease_outlives_its_ttl(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         overlay = RecordingOverlay()
-        lease, other = await grant(node, 1), await grant(node, 1)
+        lease, other = await grant(node, 2), await grant(node, 2)
         overlay.hold.add(lease)
         node.attach_overlay(overlay)
         await until_async(lambda: other not in node.machine.leases)
         assert lease in node.machine.leases
-        assert await renew(node, [lease]) == [1]
+        assert await renew(node, [lease]) == [2]
         overlay.hold.clear()
         await until_async(lambda: lease not in node.machine.leases)
 

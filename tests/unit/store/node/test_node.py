@@ -24,7 +24,7 @@ from kvstore.store.statemachine import CommandKind
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support import time_limits
-from tests.support.event_loops import SimulatedLoop, on_loop
+from tests.support.event_loops import SimulatedLoop, in_real_time, on_loop
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
 from tests.unit.store.node.nodes import (
@@ -62,7 +62,7 @@ async def test_single_node_writes_reads_and_persists(tmp_path: Path) -> None:
         await nodes.stop_all()
 
 
-@on_loop
+@in_real_time("only the default host measures the duration of commits")
 async def test_commit_metric_counts_only_store_commits(tmp_path: Path) -> None:
     """Small batches are buffered and written in one commit. Only that commit is measured."""
     async with running(tmp_path, "a") as nodes:
@@ -562,6 +562,7 @@ async def test_member_with_a_lower_quota_raises_the_alarm(tmp_path: Path) -> Non
             for number in range(500):
                 assert not ample.over_quota(20_000)
                 await put(ample, b"k%d" % number, bytes(20_000))
+                await asyncio.sleep(0.02)
 
         with pytest.raises(EtcdError, match="database space exceeded"):
             await fill()
@@ -637,6 +638,7 @@ async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
             copy_store()
 
         files.copy_store = copy_during_shutdown
+        asyncio.get_running_loop().count_real_time()
         both = [asyncio.ensure_future(node.defragment()) for _ in range(2)]
         await asyncio.sleep(0.1)
         await node.stop()

@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.errors import NO_LEADER, TIMEOUT, EtcdError
 from kvstore.store.node.peer_rpc import RENEW, PeerRpcClient, serve_call
+from tests.support.event_loops import on_loop
 
 OWN = 1
 
@@ -44,38 +45,37 @@ class FakeNetwork:
         return await serve_call(remote_handler, payload)
 
 
-def test_in_flight_request_is_handled_locally_when_this_member_becomes_leader() -> None:
-    async def scenario() -> None:
-        net = FakeNetwork()
-        net.leader = 4
-        pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
-        await asyncio.sleep(0.02)
-        net.leader = OWN
-        assert await pending == [[7], "own"]
-        assert net.called == [4]
+@on_loop
+async def test_in_flight_request_is_handled_locally_when_this_member_becomes_leader() -> None:
 
-    asyncio.run(scenario())
+    net = FakeNetwork()
+    net.leader = 4
+    pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
+    await asyncio.sleep(0.02)
+    net.leader = OWN
+    assert await pending == [[7], "own"]
+    assert net.called == [4]
 
 
-def test_request_to_unresponsive_leader_fails_over_to_its_successor() -> None:
-    async def scenario() -> None:
-        net = FakeNetwork()
-        net.leader = 2
-        pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
-        await asyncio.sleep(0.02)
-        net.leader = 3
-        assert await asyncio.wait_for(pending, 0.5) == [[7], "there"]
+@on_loop
+async def test_request_to_unresponsive_leader_fails_over_to_its_successor() -> None:
 
-    asyncio.run(scenario())
+    net = FakeNetwork()
+    net.leader = 2
+    pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
+    await asyncio.sleep(0.02)
+    net.leader = 3
+    assert await asyncio.wait_for(pending, 0.5) == [[7], "there"]
 
 
 @pytest.mark.parametrize(("leader", "error"), [(0, NO_LEADER), (4, TIMEOUT)])
-def test_request_eventually_fails_without_a_reachable_leader(leader: int, error: EtcdError) -> None:
-    async def scenario() -> None:
-        net = FakeNetwork()
-        net.leader = leader
-        with pytest.raises(EtcdError) as raised:
-            await net.calls.call_leader(RENEW, [7])
-        assert raised.value == error
+@on_loop
+async def test_request_eventually_fails_without_a_reachable_leader(
+    leader: int, error: EtcdError
+) -> None:
 
-    asyncio.run(scenario())
+    net = FakeNetwork()
+    net.leader = leader
+    with pytest.raises(EtcdError) as raised:
+        await net.calls.call_leader(RENEW, [7])
+    assert raised.value == error

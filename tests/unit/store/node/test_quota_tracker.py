@@ -15,6 +15,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import put, running
 
 MIB = 1024**2
@@ -51,25 +52,29 @@ def excess_mib(node: Node) -> float:
     return -(node.machine.quota_left_bytes or 0) / MIB
 
 
+@pytest.mark.parametrize(("quota_mib", "count"), [(2, 30), nightly(8, 120)])
 @pytest.mark.parametrize(
     ("names", "kind"),
     [("a", CommandKind.PUT), ("abc", CommandKind.TXN), ("abc", CommandKind.BATCH)],
 )
 @on_loop
 async def test_concurrent_writes_stop_at_the_quota(
-    tmp_path: Path, names: Sequence[str], kind: CommandKind
+    tmp_path: Path, names: Sequence[str], kind: CommandKind, quota_mib: int, count: int
 ) -> None:
-    async with running(tmp_path, *names, quota_bytes=8 * MIB) as nodes:
+    async with running(tmp_path, *names, quota_bytes=quota_mib * MIB) as nodes:
         members = list(nodes.by_name.values())
-        writes = [write(members[n % len(members)], kind, b"%d" % n) for n in range(120)]
+        writes = [write(members[n % len(members)], kind, b"%d" % n) for n in range(count)]
         accepted = sum(await asyncio.gather(*writes))
-        assert 29 <= accepted <= 32 + 12
+        assert 4 * quota_mib - 3 <= accepted <= 4 * quota_mib + 12 < count
         assert members[0].alarms()
         assert 0 <= excess_mib(members[0]) < 3.5
 
 
+@pytest.mark.parametrize(("large", "small"), [(21, 300), nightly(60, 2000)])
 @on_loop
-async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
+async def test_writes_that_add_nothing_raise_no_alarm(
+    tmp_path: Path, large: int, small: int
+) -> None:
     async with running(tmp_path, "a", "b", "c", quota_bytes=4 * MIB) as nodes:
         members = list(nodes.by_name.values())
         request = rpc_pb2.TxnRequest(
@@ -77,9 +82,9 @@ async def test_writes_that_add_nothing_raise_no_alarm(tmp_path: Path) -> None:
             success=[{"request_put": {"key": b"k", "value": VALUE}}],
         ).SerializeToString()
         await asyncio.gather(
-            *(members[n % 3].write_async(CommandKind.TXN, request) for n in range(60))
+            *(members[n % 3].write_async(CommandKind.TXN, request) for n in range(large))
         )
-        await asyncio.gather(*(put(members[n % 3], b"%d" % n) for n in range(2000)))
+        await asyncio.gather(*(put(members[n % 3], b"%d" % n) for n in range(small)))
         await asyncio.sleep(1)
         assert not members[0].alarms()
 

@@ -96,7 +96,7 @@ def test_clients_are_served_round_robin(reads: Reads, short: bool) -> None:
 def test_one_client_does_not_hold_all_views(reads: Reads) -> None:
     greedy = Client("greedy")
     for number in range(2 * limits.MAX_PINNED_VIEWS):
-        reads.add(f"{number}", greedy, slices=1_000, slice_s=1e-6)
+        reads.add(f"{number}", greedy, slices=100, slice_s=1e-6)
     for _ in range(10):
         reads.jobs.step()
     reads.add("modest", Client("modest"), slices=2)

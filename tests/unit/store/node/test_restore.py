@@ -4,18 +4,28 @@ clusters."""
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.restore import RestoreError, restore
 from kvstore.store.node.node import Node
 from kvstore.store.storage.wal import WalIdentity
 from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
 
 CLUSTER = {"a": ("http://a:2380",), "b": ("http://b:2380",)}
+
+
+@pytest.fixture(autouse=True)
+def _small_wal_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allocating a segment of the default size takes longer than the rest of a restore."""
+    config = partial(NodeConfig, wal_segment_bytes=1024**2)
+    monkeypatch.setattr("kvstore.store.node.data.restore.NodeConfig", config)
 
 
 async def snapshot_of(nodes: Nodes, directory: Path, name: str) -> Path:
@@ -106,9 +116,7 @@ async def test_empty_members_do_not_bootstrap_alongside_a_restored_member(tmp_pa
     empty = [Node(nodes.config(name, cluster), network=nodes.network) for name in "bc"]
     starts = [asyncio.create_task(node.start()) for node in empty]
     try:
-        async with asyncio.timeout(30):
-            while not all("restored from a backup" in node.waits_for for node in empty):
-                assert not (await asyncio.wait(starts, timeout=0.05))[0]
+        await until_async(lambda: all("restored from a backup" in n.waits_for for n in empty))
         assert not (await asyncio.wait(starts, timeout=1))[0]
         assert all("member replace" in node.waits_for for node in empty)
     finally:

@@ -13,7 +13,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, grant, put, running
+from tests.unit.store.node.nodes import FAST, Nodes, grant, put, running
 
 ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "heartbeat_ms": (30, 45),
@@ -104,7 +104,7 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
     nodes = Nodes(tmp_path)
     cluster = nodes.urls("a", "b", "c")
     settings: list[dict[str, Any]] = [
-        {},
+        FAST,
         *(
             {name: values[position] for name, values in ALTERNATIVE_VALUES.items()}
             for position in (0, 1)

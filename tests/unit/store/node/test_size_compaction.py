@@ -15,6 +15,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, put, running
 
 SETTINGS: dict[str, Any] = {
@@ -33,15 +34,17 @@ async def rewrite(node: Node, sizes: Iterable[int]) -> None:
         await asyncio.sleep(1 / 6)
 
 
+@pytest.mark.parametrize("count", [100, nightly(250)])
 @on_loop
-@pytest.mark.parametrize("spread", [0, 90_000])
-async def test_rewrites_never_fill_the_quota(tmp_path: Path, spread: int) -> None:
+@pytest.mark.parametrize("spread", [nightly(0), 90_000])
+async def test_rewrites_never_fill_the_quota(count: int, tmp_path: Path, spread: int) -> None:
     rng = random.Random(1)
     async with running(tmp_path, "a", **SETTINGS) as nodes:
         node = nodes.by_name["a"]
         await rewrite(node, [100_000] * 50)
         assert node.compact_revision <= 0
-        await rewrite(node, (100_000 + rng.randint(-spread, spread) for _ in range(250)))
+        await rewrite(node, (100_000 + rng.randint(-spread, spread) for _ in range(count)))
+        assert node.compact_revision > 0
         assert (await get(node, b"k", revision=node.revision - 30)).kvs
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-import time
+import threading
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,7 @@ from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import forget_log, put, running
+from tests.unit.store.node.nodes import forget_log, forget_logs, put, running
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
@@ -114,22 +114,23 @@ async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
 ) -> None:
     """The first copy has a stale term and is scheduled for removal. The re-elected leader then
     sends the same snapshot again."""
-    received, times = Snapshots.received, []
+    received, times, resent = Snapshots.received, [], threading.Event()
 
     def receive_twice(snapshots: Snapshots, message: InstallSnapshot, path: Path) -> None:
         if not times:
             copies = snapshots._runtime.copies
-            copies.submit(lambda: time.sleep(0.2), lambda _value, _error: None)
+            copies.submit(resent.wait, lambda _value, _error: None)
             received(snapshots, message._replace(term=message.term - 1), path)
         times.append(path)
         received(snapshots, message, path)
+        resent.set()
 
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
         await put(leader, b"k")
-        forget_log(leader)
+        await forget_logs(leader, *(n for n in nodes.by_name.values() if n is not behind))
         monkeypatch.setattr(Snapshots, "received", receive_twice)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.stopped or back.revision == leader.revision)

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import errors
 from raft.limits import INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
+from tests.unit.sizes import nightly
 from tests.unit.store.node.cluster import Cluster, Peer
 
 SLACK_BYTES = 2 << 20
@@ -63,22 +64,23 @@ def test_slow_writes_cause_a_leader_change_only_if_they_persist(intermittently: 
     assert leader.core.leader_changes == (1 if intermittently else 2)
 
 
+@pytest.mark.parametrize("scale", [64, nightly(1)])
 @pytest.mark.parametrize("leads", [True, False])
-def test_unpersisted_entries_are_limited_by_size(leads: bool) -> None:
-    cluster = Cluster()
+def test_unpersisted_entries_are_limited_by_size(scale: int, leads: bool) -> None:
+    cluster = Cluster(scale=scale)
     leader = cluster.elect()
     stalled = leader if leads else others(cluster, leader)[0]
     target = others(cluster, stalled)[-1]
     stalled.slow_disk = True
     peak = 0
     for number in range(120):
-        cluster.put(target, b"k%d" % (number % 9), bytes(1_000_000))
+        cluster.put(target, b"k%d" % (number % 9), bytes(1_000_000 // scale))
         cluster.settle()
         if number % 5 == 0:
             cluster.tick()
         peak = max(peak, unpersisted_bytes(stalled))
     bound = UNCOMMITTED_BYTES_MAX if leads else INFLIGHT_BYTES_MAX
-    assert bound / 2 < peak < bound + SLACK_BYTES
+    assert bound / 2 < peak * scale < bound + SLACK_BYTES
 
 
 def test_pending_requests_are_limited_by_size() -> None:
@@ -87,9 +89,10 @@ def test_pending_requests_are_limited_by_size() -> None:
     stalled = others(cluster, cluster.elect())[0]
     cluster.settle()
     stalled.slow_disk = True
-    outcomes = []
+    # The lease does not exist, which saves the other members from storing the values.
+    outcomes, value = [], bytes(1_000_000)
     while all(outcome.pending for outcome in outcomes):
-        outcomes.append(cluster.put(stalled, b"k", bytes(1_000_000)))
+        outcomes.append(cluster.put(stalled, b"k", value, lease=1))
         cluster.settle()
         assert len(outcomes) < 200
     assert outcomes[-1].error == errors.TOO_MANY_REQUESTS

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
+import socket
+import time
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +28,57 @@ from kvstore.store.storage.store import EngineInfo
 from raft.messages import Append, Heartbeat, InstallSnapshot, Message
 from raft.types import ConfState, Entry, EntryKind, SnapshotMeta
 from tests.support.ports import free_ports
-from tests.support.proxy import PeerProxy
 from tests.support.time_limits import until_async
 
 CLUSTER = 0xC1
 CONF = ConfState((1, 2))
+
+
+class SlowLink:
+    """A proxy on the test's loop. All bytes that dialers send share one queue of limited rate."""
+
+    def __init__(self) -> None:
+        self.bytes_per_s = math.inf
+        self.is_dead = False
+        """Whether the link drops all bytes in both directions."""
+        self._free_at = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def add(self, port: int) -> int:
+        """Returns a port that forwards to `port`."""
+        listener = socket.create_server(("127.0.0.1", 0))
+
+        async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(OSError, asyncio.CancelledError):
+                from_target, to_target = await asyncio.open_connection("127.0.0.1", port)
+                await asyncio.gather(
+                    self._forward(reader, to_target, is_limited=True),
+                    self._forward(from_target, writer, is_limited=False),
+                )
+
+        async def serve() -> None:
+            with closing(await asyncio.start_server(connect, sock=listener)):
+                await asyncio.Event().wait()
+
+        self._tasks.append(asyncio.create_task(serve()))
+        return listener.getsockname()[1]
+
+    async def _forward(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_limited: bool
+    ) -> None:
+        loop = asyncio.get_running_loop()
+
+        def deliver(data: bytes) -> None:
+            if not self.is_dead and not writer.is_closing():
+                writer.write(data)
+
+        with closing(writer):
+            while data := await reader.read(64 * 1024):
+                if is_limited and self.bytes_per_s < math.inf:
+                    self._free_at = max(self._free_at, loop.time()) + len(data) / self.bytes_per_s
+                    loop.call_at(self._free_at, deliver, data)
+                else:
+                    deliver(data)
 
 
 class PeerHarness:
@@ -41,11 +91,10 @@ class PeerHarness:
         *,
         cluster_id: int = CLUSTER,
         scheme: str = "http",
-        proxy: PeerProxy | None = None,
+        proxy: SlowLink | None = None,
         **settings: Any,
     ) -> None:
-        """If `proxy` is given, other transports connect through it, using this one's number as its
-        name."""
+        """If `proxy` is given, other transports connect through it."""
         self.number = number
         self.batches: list[list[Message]] = []
         self.unreachable: list[int] = []
@@ -63,7 +112,7 @@ class PeerHarness:
             self.url = f"unix://{directory}/{number}.sock"
         listened = self.url
         if proxy is not None:
-            self.url = f"{scheme}://127.0.0.1:{proxy.add(str(number), self.port)}"
+            self.url = f"{scheme}://127.0.0.1:{proxy.add(self.port)}"
         config = NodeConfig(
             name=f"m{number}",
             data_dir=directory,
@@ -143,6 +192,11 @@ class PeerGroup:
     async def __aexit__(self, *failure: object) -> None:
         for harness in self.harnesses:
             await harness.peers.stop()
+
+
+def use_loop_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes ping timeouts and send windows, which use `perf_counter`, follow simulated time."""
+    monkeypatch.setattr(time, "perf_counter", asyncio.get_running_loop().time)
 
 
 def add_peers(harness: PeerHarness, *others: PeerHarness) -> None:

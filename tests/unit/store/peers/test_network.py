@@ -13,7 +13,7 @@ from kvstore.store.peers.network import Peers
 from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
 from tests.support.event_loops import on_loop
-from tests.support.time_limits import until_async, within_s
+from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
@@ -21,6 +21,7 @@ from tests.unit.store.peers.harness import (
     append,
     heartbeat,
     lines,
+    use_loop_clock,
 )
 
 # Messages
@@ -151,7 +152,7 @@ async def test_restarted_peer_is_reconnected_promptly(tmp_path: Path) -> None:
         add_peers(two, one)
         started = asyncio.get_running_loop().time()
         await until_async(lambda: one.peers.active_since(2) and two.peers.active_since(1))
-        assert asyncio.get_running_loop().time() - started < within_s(0.8)
+        assert asyncio.get_running_loop().time() - started < 0.8
 
 
 def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: Path) -> None:
@@ -175,6 +176,7 @@ async def test_peer_that_misses_pings_is_redialed(
 ) -> None:
     monkeypatch.setattr(channel, "PING_S", 0.02)
     monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.1)
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await until_async(
             lambda: one.metric("etcd_network_peer_round_trip_time_seconds_count", To="2") >= 3
@@ -193,6 +195,7 @@ async def test_corrupt_frame_length_does_not_swallow_later_frames(
     monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.2)
     monkeypatch.setattr(channel, "PING_TIMEOUT_MAX_S", 0.4)
     monkeypatch.setattr(window, "ACK_TIMEOUT_S", 0.01)
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         bulk = await until_async(lambda: one.peers._links[2]._bulk)
         damaged = bytearray(wire.frame(FrameKind.MESSAGES, [to_wire(append(1, 2, 8))]))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import Iterator
 from enum import IntEnum
 from pathlib import Path
 
@@ -14,37 +12,38 @@ from kvstore.store.peers import channel, server, snapshot_transfer
 from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
 from tests.support.event_loops import on_loop
-from tests.support.proxy import Cut, PeerProxy, Rules
 from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
+    SlowLink,
     announcement,
     append,
     heartbeat,
     lines,
     snapshot_file,
+    use_loop_clock,
 )
 
 BYTES_PER_S = 1e6
 
 
 @pytest.fixture
-def proxy() -> Iterator[PeerProxy]:
-    with PeerProxy(random.Random(1)) as proxy:
-        yield proxy
+def proxy() -> SlowLink:
+    return SlowLink()
 
 
-async def slow_down(proxy: PeerProxy, one: PeerHarness, two: PeerHarness) -> None:
-    """Limits the link from `one` to `two` to `BYTES_PER_S`."""
+async def slow_down(proxy: SlowLink, one: PeerHarness, two: PeerHarness) -> None:
+    """Limits the link to `BYTES_PER_S` once `one` has both its connections to `two`."""
     await until_async(lambda: (one.number, Purpose.BULK) in two.peers._inbound)
-    proxy.set(str(one.number), str(two.number), Rules(bytes_per_s=BYTES_PER_S))
+    proxy.bytes_per_s = BYTES_PER_S
 
 
 @on_loop
 async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
-    tmp_path: Path, proxy: PeerProxy
+    tmp_path: Path, proxy: SlowLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         before = one.peers.active_since(2)
@@ -69,10 +68,11 @@ async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
 @pytest.mark.patches
 @on_loop
 async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
-    tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, proxy: SlowLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel, "PING_S", 0.1)
     monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.8)
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 3_000_000)])
@@ -83,16 +83,17 @@ async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
 @pytest.mark.patches
 @on_loop
 async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
-    tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, proxy: SlowLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel, "PING_S", 0.1)
     monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.8)
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 5_000_000)])
         await asyncio.sleep(1)
         assert one.peers.active_since(2)
-        proxy.set("1", "2", Rules(cut=Cut.HOLD), Rules(cut=Cut.HOLD))
+        proxy.is_dead = True
         began = asyncio.get_running_loop().time()
         await until_async(lambda: one.peers.active_since(2) is None)
         assert asyncio.get_running_loop().time() - began < 2
@@ -137,9 +138,10 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
 @pytest.mark.patches
 @on_loop
 async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
-    tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, proxy: SlowLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.8)
+    use_loop_clock(monkeypatch)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)

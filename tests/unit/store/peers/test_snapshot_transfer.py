@@ -187,6 +187,7 @@ async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
 @on_loop
 async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Path) -> None:
     logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
+    before = asyncio.all_tasks()
     group = PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
     async with group as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
@@ -198,5 +199,5 @@ async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Pat
         await pending_call
     await asyncio.gather(sending, return_exceptions=True)
     assert files(two) == []
-    others = asyncio.all_tasks() - {asyncio.current_task()}
+    others = asyncio.all_tasks() - before
     assert not [task for task in others if not task.done()]

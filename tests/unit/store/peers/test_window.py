@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.store.peers.limits import ACK_BYTES, TARGET_DELAY_S, WINDOW_BYTES
 from kvstore.store.peers.window import Window
+from tests.unit.sizes import nightly
 
 PACKET_BYTES = 1460
 
@@ -63,7 +64,7 @@ class Link:
 
 
 @pytest.mark.parametrize("delay_s", [0.0001, 0.05, 0.15, 0.35])
-@pytest.mark.parametrize("bytes_per_s", [1e5, 4e5, 2e6, 2e7])
+@pytest.mark.parametrize("bytes_per_s", [1e5, 4e5, 2e6, nightly(2e7)])
 def test_link_is_saturated_with_low_queueing_delay(bytes_per_s: float, delay_s: float) -> None:
     link = Link(bytes_per_s, delay_s)
     link.add()

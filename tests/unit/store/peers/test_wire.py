@@ -15,6 +15,7 @@ from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello
 from kvstore.store.statemachine import Member
 from raft.messages import Append, to_wire
 from raft.types import Entry
+from tests.unit.sizes import sampled
 
 U64 = st.integers(0, (1 << 64) - 1)
 FIELDS = st.lists(U64 | st.binary(max_size=40) | st.text(max_size=10) | st.booleans(), max_size=4)
@@ -25,7 +26,7 @@ def read_all(reader: FrameReader, chunks: list[bytes]) -> list[tuple[int, list[A
     return [wire.unpack(packed) for chunk in chunks for packed in reader.feed(chunk)]
 
 
-@given(st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data())
+@sampled(st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data())
 def test_frames_round_trip_under_any_fragmentation(
     frames: list[tuple[FrameKind, list[Any]]], data: st.DataObject
 ) -> None:
@@ -61,7 +62,7 @@ def test_arbitrary_bytes_are_parsed_buffered_or_rejected(garbage: bytes) -> None
         pass
 
 
-@given(
+@sampled(
     st.sampled_from([wire.read_hello, wire.read_cluster]),
     st.lists(
         st.none() | st.booleans() | st.floats() | FIELDS | st.dictionaries(st.integers(), st.text())
