@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from kvstore.server import daemon
 from kvstore.server.config import build_config
 from kvstore.server.logging import JsonFormatter, LogWriter
 from kvstore.server.settings import read_settings
+from tests.support.time_limits import within_s
 from tests.unit.server.single_member import lonely_node
 
 
@@ -61,6 +63,8 @@ def run(
         *flags,
     ]
     config = build_config(read_settings(argv, {}))
+    # Allocating and reading a WAL segment of the default size takes longer than most tests.
+    config = replace(config, node=replace(config.node, wal_segment_bytes=1024**2))
     log.ready = asyncio.Event()
 
     async def main() -> int:
@@ -78,7 +82,7 @@ def run(
         guest = asyncio.create_task(visiting())
         writer = LogWriter([], JsonFormatter())
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(within_s(8)):
                 code = await daemon.run(config, writer, make_node)
         finally:
             writer.stop()

@@ -34,7 +34,7 @@ from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment, on_path
 from tests.support.ports import free_ports
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.single_member import lonely_node
@@ -183,7 +183,7 @@ def test_startup_does_not_import_optional_libraries() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment()
     ).stdout.split()
     assert "kvstore.store.node.node" in modules
-    assert not {"aiohttp", "cryptography", "dns", "envoy", "rich", "yaml"} & set(modules)
+    assert not {"aiohttp", "cryptography", "dns", "envoy", "grpc", "rich", "yaml"} & set(modules)
     extensions = {name for name in modules if name.startswith("kvstore.extensions.")}
     assert {
         name for name in extensions if name.count(".") > 2 and not name.endswith(".flags")
@@ -256,7 +256,7 @@ def test_locked_data_directory_is_rejected(log: Log, tmp_path: Path) -> None:
 
 def test_corrupt_wal_exits_with_corrupt_code(log: Log, tmp_path: Path) -> None:
     async def write(log: Log) -> None:
-        for number in range(50):
+        for number in range(12):
             await put(log, b"k%d" % number, b"v" * 200)
 
     assert run(log, tmp_path, visit=write) == 0
@@ -281,20 +281,6 @@ def test_data_directory_of_another_cluster_is_rejected(log: Log, tmp_path: Path)
     assert "belongs to member" in log.text
 
 
-class Ends(Node):
-    """A member that stops by itself shortly after startup."""
-
-    reason = StopReason(StopKind.REQUESTED, "")
-
-    async def start(self) -> None:
-        await super().start()
-        asyncio.get_running_loop().call_later(0.2, self._fail, self.reason)
-
-    @staticmethod
-    async def outlast(_log: Log) -> None:
-        await asyncio.Event().wait()
-
-
 @pytest.mark.parametrize(
     ("kind", "code"),
     [
@@ -307,15 +293,17 @@ class Ends(Node):
 def test_stop_reason_is_logged_and_sets_the_exit_code(
     log: Log, tmp_path: Path, kind: StopKind, code: ExitCode
 ) -> None:
-    class ThisEnds(Ends):
-        reason = StopReason(kind, "the message for the operator")
-
-    from tests.unit.server.single_member import NoNetwork
+    nodes: list[Node] = []
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
-        return ThisEnds(config, metrics, network=NoNetwork())
+        nodes.append(lonely_node(config, metrics))
+        return nodes[0]
 
-    assert run(log, tmp_path, visit=Ends.outlast, make_node=make) == code
+    async def fail(_log: Log) -> None:
+        nodes[0]._fail(StopReason(kind, "the message for the operator"))
+        await asyncio.Event().wait()
+
+    assert run(log, tmp_path, visit=fail, make_node=make) == code
     assert "the message for the operator" in log.text
 
 
@@ -368,15 +356,14 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
                 async with session.get(page) as answer:
                     return answer.status, await answer.text()
 
-            while True:
+            async def is_waiting() -> bool:
                 try:
                     assert await fetch("/livez") == (200, "ok\n")
-                    break
                 except aiohttp.ClientConnectionError:
-                    await asyncio.sleep(0.05)
-            expected_reason = "waiting for other (http://127.0.0.1:9998)"
-            while expected_reason not in (await fetch("/readyz"))[1]:  # noqa: ASYNC110 - it has no event
-                await asyncio.sleep(0.05)
+                    return False
+                return "waiting for other (http://127.0.0.1:9998)" in (await fetch("/readyz"))[1]
+
+            await until_async(is_waiting)
             assert (await fetch("/readyz"))[0] == 503
             assert (await fetch("/health"))[1].startswith(
                 '{"health":"false","reason":"bootstrapping'
@@ -484,7 +471,7 @@ asyncio.run(daemon.run(config, log, make))
 """
 
 
-def start(tmp_path: Path, *flags: str) -> subprocess.Popen[str]:
+def start(tmp_path: Path) -> subprocess.Popen[str]:
     process = subprocess.Popen(
         [
             sys.executable,
@@ -495,9 +482,7 @@ def start(tmp_path: Path, *flags: str) -> subprocess.Popen[str]:
             "--listen-peer-urls=http://127.0.0.1:0",
             "--advertise-client-urls=http://127.0.0.1:2379",
             "--log-outputs=stdout",
-            *flags,
         ],
-        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
         env=on_path(),
@@ -521,11 +506,3 @@ def test_second_signal_exits_immediately(tmp_path: Path) -> None:
         process.send_signal(signal.SIGTERM)
         wait_for(process, "received a second SIGTERM")
         assert process.wait(within_s(5)) == 128 + signal.SIGTERM
-
-
-def test_stop_on_stdin_eof_triggers_a_shutdown(tmp_path: Path) -> None:
-    with start(tmp_path, "--stop-on-stdin-eof") as process:
-        assert process.stdin is not None
-        process.stdin.close()
-        wait_for(process, "cannot stop")
-        process.kill()

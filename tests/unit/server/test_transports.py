@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +13,7 @@ from kvstore.frontends.grpc.call import MethodTable
 from kvstore.server.config import build_config
 from kvstore.server.settings import read_settings
 from kvstore.server.startup import start_grpc_server
-from tests.support.builds import environment
+from tests.support.event_loops import in_real_time
 
 
 def test_dedicated_http_urls_disable_http_on_the_client_port() -> None:
@@ -27,7 +24,8 @@ def test_dedicated_http_urls_disable_http_on_the_client_port() -> None:
     assert not config("--listen-client-http-urls=http://localhost:1").http_on_client_urls
 
 
-def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
+@in_real_time("the client is grpcio")
+async def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
     path = tmp_path / "s"
     argv = [
         f"--listen-client-urls=http://127.0.0.1:0,unix://{path}",
@@ -37,15 +35,12 @@ def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
     table = MethodTable()
     table.unary("/t.T/Echo", lambda call: call.payload)
 
-    async def run() -> None:
-        front = await start_grpc_server(config.grpc, config.client_urls, table)
-        assert front.addresses[1] == f"unix:{path}"
-        for address in front.addresses:
-            async with grpc.aio.insecure_channel(address) as channel:
-                assert await channel.unary_unary("/t.T/Echo")(b"x", timeout=5) == b"x"
-        await front.stop(0)
-
-    asyncio.run(run())
+    front = await start_grpc_server(config.grpc, config.client_urls, table)
+    assert front.addresses[1] == f"unix:{path}"
+    for address in front.addresses:
+        async with grpc.aio.insecure_channel(address) as channel:
+            assert await channel.unary_unary("/t.T/Echo")(b"x", timeout=30) == b"x"
+    await front.stop(0)
 
 
 @pytest.mark.parametrize("value", ["auto", "grpcio", "http2", "native"])
@@ -61,11 +56,3 @@ def test_transport_flag_is_accepted_and_ignored(value: str, tmp_path: Path) -> N
         config = build_config(read_settings(argv, environ))
         assert config.notes == (f"{origin} has no effect: there is only one implementation",)
         assert replace(config, notes=()) == plain
-
-
-def test_server_does_not_import_grpcio() -> None:
-    """Importing it takes about 50 ms."""
-    code = "import sys, kvstore.cli.serve, kvstore.server.daemon; sys.exit('grpc' in sys.modules)"
-    assert (
-        subprocess.run([sys.executable, "-c", code], check=False, env=environment()).returncode == 0
-    )
