@@ -25,7 +25,7 @@ from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, re
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
-from tests.support.event_loops import SimulatedLoop
+from tests.support.event_loops import run_simulated
 
 PAYMENT, CART = parse_services(["payment", "cart.shop"], "default")
 
@@ -328,8 +328,7 @@ class Harness:
                 signal.raise_signal(signal.SIGTERM)
             return await running
 
-        with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
-            return runner.run(played())
+        return run_simulated(played())
 
 
 @pytest.fixture

@@ -89,209 +89,187 @@ def result(name: str, status: Status) -> CheckResult:
     return CheckResult(name, status, "output", 0)
 
 
-def test_heartbeats_are_sent_until_deregistration() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: cluster.calls.count("heartbeat") == 3)
-        assert await one.deregister("enough", 2.0)
-        assert cluster.calls == ["register UP", *["heartbeat"] * 3, "deregister: enough (2.0)"]
-
-    asyncio.run(run())
+@on_loop
+async def test_heartbeats_are_sent_until_deregistration() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: cluster.calls.count("heartbeat") == 3)
+    assert await one.deregister("enough", 2.0)
+    assert cluster.calls == ["register UP", *["heartbeat"] * 3, "deregister: enough (2.0)"]
 
 
-def test_lost_registration_is_restored_with_the_current_state() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster, reported=Status.STARTING)
-        one.start()
-        await until_async(lambda: cluster.instance)
-        one.report(Status.UP, {"http": result("http", Status.UP)})
-        await until_async(lambda: "http UP" in cluster.calls)
-        cluster.instance = None
-        await until_async(lambda: cluster.calls[-1] == "http UP" and "register UP" in cluster.calls)
-        assert cluster.calls.count("http UP") == 2, "results are resent after registering again"
-        # A status report also detects the loss.
-        cluster.instance = None
-        one.report(Status.DOWN, {"http": result("http", Status.DOWN)})
-        await until_async(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
-        await one.deregister("", 0.0)
-
-    asyncio.run(run())
+@on_loop
+async def test_lost_registration_is_restored_with_the_current_state() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster, reported=Status.STARTING)
+    one.start()
+    await until_async(lambda: cluster.instance)
+    one.report(Status.UP, {"http": result("http", Status.UP)})
+    await until_async(lambda: "http UP" in cluster.calls)
+    cluster.instance = None
+    await until_async(lambda: cluster.calls[-1] == "http UP" and "register UP" in cluster.calls)
+    assert cluster.calls.count("http UP") == 2, "results are resent after registering again"
+    # A status report also detects the loss.
+    cluster.instance = None
+    one.report(Status.DOWN, {"http": result("http", Status.DOWN)})
+    await until_async(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
+    await one.deregister("", 0.0)
 
 
-def test_metadata_change_registers_again() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster, reported=Status.STARTING)
-        one.start()
-        await until_async(lambda: cluster.instance)
-        one.report(Status.UP, {"http": result("http", Status.UP)})
-        await until_async(lambda: "http UP" in cluster.calls)
-        one.set_metadata({"tls": "yes"})
-        await until_async(lambda: cluster.instance and cluster.instance.metadata == {"tls": "yes"})
-        await until_async(lambda: "heartbeat" in cluster.calls)
-        assert await one.deregister("enough", 0.0)
-        changes = [each for each in cluster.calls if each.startswith("register")]
-        assert changes == ["register STARTING", "register UP"]
-
-    asyncio.run(run())
+@on_loop
+async def test_metadata_change_registers_again() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster, reported=Status.STARTING)
+    one.start()
+    await until_async(lambda: cluster.instance)
+    one.report(Status.UP, {"http": result("http", Status.UP)})
+    await until_async(lambda: "http UP" in cluster.calls)
+    one.set_metadata({"tls": "yes"})
+    await until_async(lambda: cluster.instance and cluster.instance.metadata == {"tls": "yes"})
+    await until_async(lambda: "heartbeat" in cluster.calls)
+    assert await one.deregister("enough", 0.0)
+    changes = [each for each in cluster.calls if each.startswith("register")]
+    assert changes == ["register STARTING", "register UP"]
 
 
-def test_worst_result_is_reported_first_and_none_twice() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster, reported=Status.STARTING)
-        one.start()
-        await until_async(lambda: cluster.instance)
-        results = {
-            "a": result("a", Status.UP),
-            "b": result("b", Status.DEGRADED),
-            "c": result("c", Status.UP),
-        }
+@on_loop
+async def test_worst_result_is_reported_first_and_none_twice() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster, reported=Status.STARTING)
+    one.start()
+    await until_async(lambda: cluster.instance)
+    results = {
+        "a": result("a", Status.UP),
+        "b": result("b", Status.DEGRADED),
+        "c": result("c", Status.UP),
+    }
+    one.report(Status.DEGRADED, results)
+    await until_async(lambda: "c UP" in cluster.calls)
+    for _ in range(3):
         one.report(Status.DEGRADED, results)
-        await until_async(lambda: "c UP" in cluster.calls)
-        for _ in range(3):
-            one.report(Status.DEGRADED, results)
-        await until_async(lambda: "heartbeat" in cluster.calls)
-        sent = [call for call in cluster.calls if call != "heartbeat"]
-        assert sent == ["register STARTING", "b DEGRADED", "a UP", "c UP"]
-        await one.deregister("", 0.0)
-
-    asyncio.run(run())
+    await until_async(lambda: "heartbeat" in cluster.calls)
+    sent = [call for call in cluster.calls if call != "heartbeat"]
+    assert sent == ["register STARTING", "b DEGRADED", "a UP", "c UP"]
+    await one.deregister("", 0.0)
 
 
-def test_every_jwks_change_is_reported() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: cluster.instance)
-        sent = f"{ISSUERS} UP"
-        for count, last in enumerate(("known", "unknown"), 1):
-            output = f"a: unknown\nb: {last}"
-            one.report(Status.UP, {ISSUERS: replace(result(ISSUERS, Status.UP), output=output)})
-            await until_async(lambda count=count: cluster.calls.count(sent) == count)
-        await one.deregister("", 0.0)
-
-    asyncio.run(run())
+@on_loop
+async def test_every_jwks_change_is_reported() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: cluster.instance)
+    sent = f"{ISSUERS} UP"
+    for count, last in enumerate(("known", "unknown"), 1):
+        output = f"a: unknown\nb: {last}"
+        one.report(Status.UP, {ISSUERS: replace(result(ISSUERS, Status.UP), output=output)})
+        await until_async(lambda count=count: cluster.calls.count(sent) == count)
+    await one.deregister("", 0.0)
 
 
-def test_draining_survives_reregistration() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: one.registered)
-        one.drain("it is stopped")
-        await until_async(lambda: "heartbeat" in cluster.calls)
-        cluster.instance = None
-        await until_async(lambda: cluster.instance)
-        await one.release()
-        sent = [call for call in cluster.calls if call != "heartbeat"]
-        assert sent == ["register UP", "DRAINING: it is stopped", "register DRAINING"]
-        assert cluster.instance is not None, "it is left to expire"
-
-    asyncio.run(run())
+@on_loop
+async def test_draining_survives_reregistration() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: one.registered)
+    one.drain("it is stopped")
+    await until_async(lambda: "heartbeat" in cluster.calls)
+    cluster.instance = None
+    await until_async(lambda: cluster.instance)
+    await one.release()
+    sent = [call for call in cluster.calls if call != "heartbeat"]
+    assert sent == ["register UP", "DRAINING: it is stopped", "register DRAINING"]
+    assert cluster.instance is not None, "it is left to expire"
 
 
-def test_resume_restores_the_check_status() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: one.registered)
-        one.drain("it is stopped")
-        await until_async(lambda: "DRAINING: it is stopped" in cluster.calls)
-        one.report(Status.DEGRADED, {"http": result("http", Status.DEGRADED)})
-        one.resume("it goes on")
-        await until_async(lambda: "http DEGRADED" in cluster.calls)
-        await one.release()
-        sent = [call for call in cluster.calls if call != "heartbeat"]
-        assert sent[2:] == ["DEGRADED: it goes on", "http DEGRADED"]
-
-    asyncio.run(run())
+@on_loop
+async def test_resume_restores_the_check_status() -> None:
+    cluster = Cluster()
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: one.registered)
+    one.drain("it is stopped")
+    await until_async(lambda: "DRAINING: it is stopped" in cluster.calls)
+    one.report(Status.DEGRADED, {"http": result("http", Status.DEGRADED)})
+    one.resume("it goes on")
+    await until_async(lambda: "http DEGRADED" in cluster.calls)
+    await one.release()
+    sent = [call for call in cluster.calls if call != "heartbeat"]
+    assert sent[2:] == ["DEGRADED: it goes on", "http DEGRADED"]
 
 
-def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture) -> None:
+@on_loop
+async def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
 
-    async def run() -> None:
-        cluster = Cluster()
-        cluster.fails = UnavailableError("unreachable")
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: len(cluster.calls) >= 3)
-        cluster.fails = None
-        await until_async(lambda: one.registered)
-        cluster.fails = UnavailableError("unreachable")
-        await until_async(lambda: cluster.calls.count("heartbeat") >= 2)
-        cluster.fails = None
-        await until_async(lambda: caplog.text.count("the cluster is available again") == 2)
-        await one.deregister("", 0.0)
-
-    asyncio.run(run())
+    cluster = Cluster()
+    cluster.fails = UnavailableError("unreachable")
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: len(cluster.calls) >= 3)
+    cluster.fails = None
+    await until_async(lambda: one.registered)
+    cluster.fails = UnavailableError("unreachable")
+    await until_async(lambda: cluster.calls.count("heartbeat") >= 2)
+    cluster.fails = None
+    await until_async(lambda: caplog.text.count("the cluster is available again") == 2)
+    await one.deregister("", 0.0)
     assert caplog.text.count("is unavailable") == 2, "each outage is logged once"
 
 
-def test_permanent_error_at_first_registration_is_fatal() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        cluster.fails = KvError("no namespace 'x'", code=Code.NOT_FOUND)
-        one = make_registration(cluster)
-        with pytest.raises(RegistrationRejectedError, match="no namespace 'x'"):
-            await one.start()
-        cluster.fails = None
-        assert await one.deregister("", 1.0), "there is nothing to deregister"
-        assert cluster.calls == ["register UP"]
-
-    asyncio.run(run())
+@on_loop
+async def test_permanent_error_at_first_registration_is_fatal() -> None:
+    cluster = Cluster()
+    cluster.fails = KvError("no namespace 'x'", code=Code.NOT_FOUND)
+    one = make_registration(cluster)
+    with pytest.raises(RegistrationRejectedError, match="no namespace 'x'"):
+        await one.start()
+    cluster.fails = None
+    assert await one.deregister("", 1.0), "there is nothing to deregister"
+    assert cluster.calls == ["register UP"]
 
 
-def test_later_rejection_is_retried(
+@on_loop
+async def test_later_rejection_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "REJECTED_RETRY_S", 0.01)
 
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        task = one.start()
-        await until_async(lambda: one.registered)
-        cluster.instance = None
-        cluster.fails = KvError("no namespace", code=Code.NOT_FOUND)
-        await until_async(lambda: len(cluster.calls) >= 4)
-        assert not task.done()
-        cluster.fails = None
-        await until_async(lambda: cluster.instance)
-        await one.deregister("", 0.0)
-
-    asyncio.run(run())
+    cluster = Cluster()
+    one = make_registration(cluster)
+    task = one.start()
+    await until_async(lambda: one.registered)
+    cluster.instance = None
+    cluster.fails = KvError("no namespace", code=Code.NOT_FOUND)
+    await until_async(lambda: len(cluster.calls) >= 4)
+    assert not task.done()
+    cluster.fails = None
+    await until_async(lambda: cluster.instance)
+    await one.deregister("", 0.0)
 
 
-def test_no_registration_comes_after_the_deregistration() -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        arrived, go_on = asyncio.Event(), asyncio.Event()
+@on_loop
+async def test_no_registration_comes_after_the_deregistration() -> None:
+    cluster = Cluster()
+    arrived, go_on = asyncio.Event(), asyncio.Event()
 
-        async def slow() -> None:
-            arrived.set()
-            await go_on.wait()
+    async def slow() -> None:
+        arrived.set()
+        await go_on.wait()
 
-        cluster.slow = slow
-        one = make_registration(cluster)
-        one.start()
-        await arrived.wait()
-        leaving = asyncio.create_task(one.deregister("end", 0.0))
-        await asyncio.sleep(0.02)
-        assert cluster.calls == ["register UP"]
-        go_on.set()
-        await leaving
-        assert cluster.calls == ["register UP", "deregister: end (None)"]
-        assert cluster.instance is None
-
-    asyncio.run(run())
+    cluster.slow = slow
+    one = make_registration(cluster)
+    one.start()
+    await arrived.wait()
+    leaving = asyncio.create_task(one.deregister("end", 0.0))
+    await asyncio.sleep(0.02)
+    assert cluster.calls == ["register UP"]
+    go_on.set()
+    await leaving
+    assert cluster.calls == ["register UP", "deregister: end (None)"]
+    assert cluster.instance is None
 
 
 @pytest.mark.parametrize(
@@ -304,32 +282,28 @@ def test_no_registration_comes_after_the_deregistration() -> None:
         (None, False),
     ],
 )
-def test_deregister_returns_whether_all_acknowledged(
+@on_loop
+async def test_deregister_returns_whether_all_acknowledged(
     acknowledged: AckSummary | None, everyone: bool
 ) -> None:
-    async def run() -> None:
-        cluster = Cluster()
-        cluster.acknowledged = acknowledged
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: one.registered)
-        assert await one.deregister("end", 1.0) is everyone
-
-    asyncio.run(run())
+    cluster = Cluster()
+    cluster.acknowledged = acknowledged
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: one.registered)
+    assert await one.deregister("end", 1.0) is everyone
 
 
-def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+@on_loop
+async def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DEREGISTER_S", 0.1)
 
-    async def run() -> None:
-        cluster = Cluster()
-        one = make_registration(cluster)
-        one.start()
-        await until_async(lambda: one.registered)
-        cluster.fails = UnavailableError("unreachable")
-        assert not await one.deregister("end", 0.1)
-
-    asyncio.run(run())
+    cluster = Cluster()
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: one.registered)
+    cluster.fails = UnavailableError("unreachable")
+    assert not await one.deregister("end", 0.1)
 
 
 @pytest.mark.parametrize("change", ["check", "drain", "resume"])

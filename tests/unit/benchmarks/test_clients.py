@@ -18,6 +18,7 @@ from benchmarks.clients.worker import (
     blocking_calls,
     value_of,
 )
+from tests.support.event_loops import run_simulated
 
 SIZE = 10
 
@@ -61,12 +62,13 @@ class AsyncFakeAdapter(AsyncAdapter):
         return value_of(SIZE - 1)
 
 
+@pytest.mark.no_pauses("calls must complete within a measurement of 1 s")
 @pytest.mark.parametrize(("load", "width"), [("put", 1), ("put-pipelined", 8)])
 def test_worker_keeps_requested_concurrency_and_counts_all_calls(load: str, width: int) -> None:
     blocking, awaited = FakeAdapter(), AsyncFakeAdapter()
     runs: list[tuple[WorkerResult, FakeAdapter | AsyncFakeAdapter]] = [
         (blocking_calls(task(load), blocking), blocking),
-        (asyncio.run(awaited_calls(task(load), awaited)), awaited),
+        (run_simulated(awaited_calls(task(load), awaited)), awaited),
     ]
     for result, adapter in runs:
         assert adapter.peak == width
@@ -76,7 +78,7 @@ def test_worker_keeps_requested_concurrency_and_counts_all_calls(load: str, widt
 
 def test_wrong_value_invalidates_the_run() -> None:
     blocking = blocking_calls(task("get"), FakeAdapter())
-    awaited = asyncio.run(awaited_calls(task("get"), AsyncFakeAdapter()))
+    awaited = run_simulated(awaited_calls(task("get"), AsyncFakeAdapter()))
     for result in (blocking, awaited):
         (reason,) = result.void
         assert "a value of 9 bytes, expected 10" in reason

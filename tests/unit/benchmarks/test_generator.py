@@ -50,6 +50,7 @@ def job(port: int, method: Method, **other: object) -> Job:
     return Job(**(values | other))  # type: ignore[arg-type]
 
 
+@pytest.mark.no_pauses("calls must complete within a measurement of 0.2 s")
 def test_each_call_completes_and_is_counted_once() -> None:
     with responding() as responder:
         done = unary.run(job(responder.port, calls.put(100)))
@@ -60,6 +61,7 @@ def test_each_call_completes_and_is_counted_once() -> None:
     assert set(done.latency_ms) == {"p50", "p90", "p99", "p999", "max"}
 
 
+@pytest.mark.no_pauses("calls must complete within a measurement of 0.2 s")
 def test_flow_control_windows_are_respected_and_replenished() -> None:
     """Sends sixteen 16 KB requests on a connection with an initial window of 64 KB."""
     with responding() as responder:

@@ -29,6 +29,7 @@ def pristine(tmp_path_factory: pytest.TempPathFactory) -> Path:
         advertise_peer_urls=(url,),
         advertise_client_urls=("http://127.0.0.1:2379",),
         initial_cluster={"a": (url,)},
+        wal_segment_bytes=1024**2,
     )
 
     async def write() -> None:

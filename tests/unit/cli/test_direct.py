@@ -308,6 +308,7 @@ def test_a_stale_token_is_replaced() -> None:
     assert [each.get(b"token") for each in server.requests] == [None, b"old", None, b"new"]
 
 
+@pytest.mark.no_pauses("the keepalive timeout of 100 ms must expire after the request is sent")
 def test_keepalive_detects_a_server_that_hangs_during_a_write() -> None:
     released = threading.Event()
     with scripted(lambda *_: released.wait(within_s(60))) as server:
@@ -338,6 +339,7 @@ def test_very_long_timeouts(member: MemberThread, flag: str) -> None:
     assert same(f"--endpoints={member.address}", *PATIENT, f"{flag}=1000h", "get", "x").code == 0
 
 
+@pytest.mark.no_pauses("the live endpoint has the same dial timeout of 200 ms")
 def test_a_write_fails_over_from_dead_and_hung_endpoints(member: MemberThread) -> None:
     with socket.socket() as dead, socket.create_server(("127.0.0.1", 0)) as hung:
         dead.bind(("127.0.0.1", 0))

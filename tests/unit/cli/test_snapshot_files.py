@@ -15,7 +15,8 @@ import tarfile
 import zipfile
 import zlib
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import chdir, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from kvstore.cli.main import cli
 from kvstore.store.backup import bbolt_format, buckets, unpacking
 from kvstore.store.backup.bbolt_writer import BoltWriter, in_memory
 from kvstore.store.backup.exporting import exported_buckets
+from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
@@ -40,6 +42,13 @@ def backup() -> bytes:
     bench.put(b"colour", b"green")
     with closing(bench.store.read()) as txn:
         return with_hash(b"".join(BoltWriter(exported_buckets(txn)).chunks()))
+
+
+@pytest.fixture(autouse=True)
+def _small_wal_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allocating a segment of the default size takes longer than the rest of a restore."""
+    config = partial(NodeConfig, wal_segment_bytes=1024**2)
+    monkeypatch.setattr("kvstore.store.node.data.restore.NodeConfig", config)
 
 
 @pytest.fixture(autouse=True)
@@ -87,15 +96,24 @@ def packed(content: bytes, formats: str) -> bytes:
     return content
 
 
+@pytest.fixture(scope="module")
+def outputs(backup: bytes, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Returns the output of each command for the uncompressed backup."""
+    with chdir(tmp_path_factory.mktemp("uncompressed")):
+        restored = snapshot("restore", backup, "--data-dir=data").output
+        assert restored.startswith("Restored revision 2 ")
+        return {"status": snapshot("status", backup).output, "restore": restored}
+
+
 @pytest.mark.parametrize("formats", [*PACKERS, "tar.gz", "tar.zst", "gz.tar", "tar.gz.zip"])
-def test_compressed_backup_gives_the_same_results(backup: bytes, formats: str) -> None:
-    assert snapshot("status", packed(backup, formats)).output == snapshot("status", backup).output
-    plain = snapshot("restore", backup, "--data-dir=plain").output
-    assert plain.startswith("Restored revision 2 ")
-    result = snapshot("restore", packed(backup, formats), "--data-dir=packed")
-    assert result.output == plain.replace("plain", "packed")
-    assert sorted(path.name for path in Path().iterdir()) == ["file", "packed", "plain"]
-    assert not Path("packed/member/scratch").exists()
+def test_compressed_backup_gives_the_same_results(
+    outputs: dict[str, str], backup: bytes, formats: str
+) -> None:
+    assert snapshot("status", packed(backup, formats)).output == outputs["status"]
+    result = snapshot("restore", packed(backup, formats), "--data-dir=data")
+    assert result.output == outputs["restore"]
+    assert sorted(path.name for path in Path().iterdir()) == ["data", "file"]
+    assert not Path("data/member/scratch").exists()
 
 
 @pytest.mark.parametrize("formats", PACKERS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from string import ascii_lowercase, digits
 from typing import Any
 
 import pytest
@@ -31,9 +32,10 @@ from kvstore.model.instances import (
 )
 from kvstore.model.names import InstanceName
 from tests.unit.model.checks.test_spec import CHECKS
+from tests.unit.sizes import sampled
 
 NAME = InstanceName("default", "payment", "payment-1")
-labels = st.from_regex(r"[a-z0-9]{1,8}", fullmatch=True)
+labels = st.text(ascii_lowercase + digits, min_size=1, max_size=8)
 short_strings = st.text(max_size=12)
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**60), 2**60) | short_strings,
@@ -95,7 +97,7 @@ def instance(**fields: Any) -> Instance:
     return base._replace(**fields)
 
 
-@given(instances)
+@sampled(instances)
 def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     value = encode(given_)
     back = decode(value, NAME)
@@ -106,7 +108,7 @@ def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     assert encode(back) == value
 
 
-@given(instances)
+@sampled(instances)
 def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
     # Instances without rare fields use a different serialization path.
     plain = given_._replace(check=None, checks=(), extra={})

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
+import pytest
+
 from kvstore.errors import NO_SPACE, REQUEST_TOO_LARGE
 from kvstore.model.instances import decode
 from kvstore.registry.changes import WriteBatcher
@@ -18,6 +20,7 @@ from kvstore.store.node.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import Observer, payment, registry_cluster
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, put
 
 
@@ -125,9 +128,10 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
         assert not isinstance(answers[1], BaseException)
 
 
+@pytest.mark.parametrize("each", [10, nightly(40)])
 @on_loop
-async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) -> None:
-    ttl_s, hosts, each = 3, 15, 40
+async def test_heartbeats_are_not_lost_during_mass_registration(each: int, tmp_path: Path) -> None:
+    ttl_s, hosts = 3, 15
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         services = [registry.service for registry in cluster.registries.values()]
         observer = Observer(await cluster.leader())

@@ -37,6 +37,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, grant, keep_alive, put
 
 SLACK_S = 1.0
@@ -516,21 +517,22 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
             assert abs(registry.node.machine.clock_ms - registry.node.wall_ms()) < 2_000
 
 
+@pytest.mark.parametrize("count", [500, nightly(3_000)])
 @on_loop
-async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> None:
+async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         service = ServiceName("default", "many")
         await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
-        many = [payment(n, ttl_s=2, grace_s=30, service="many") for n in range(3_000)]
-        for at in range(0, 3_000, 1_000):
+        many = [payment(n, ttl_s=2, grace_s=30, service="many") for n in range(count)]
+        for at in range(0, count, 1_000):
             await register(registry.node, *many[at : at + 1_000])
         first = registry.node.revision
         await until_async(lambda: registry.catalog.instances == 0, timeout_s=60.0)
         assert len(registry.node.machine.leases) == 0
         # Two changes per instance, almost all in full entries.
-        full = 2 * 3_000 // limits.WRITE_BATCH_ITEMS
-        assert full <= registry.node.revision - first <= full + 20
+        full = 2 * count // limits.WRITE_BATCH_ITEMS
+        assert full <= registry.node.revision - first <= full + 2 + count // 160
 
 
 @pytest.mark.patches

@@ -28,6 +28,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import put
 
 
@@ -192,9 +193,10 @@ async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> Non
         assert then.problem == "its state at that time is no longer retained"
 
 
+@pytest.mark.parametrize("rounds", [4, nightly(12)])
 @pytest.mark.parametrize("per_query", [3, 65_536])
 @on_loop
-async def test_the_index_finds_what_a_scan_finds(tmp_path, monkeypatch, per_query):
+async def test_the_index_finds_what_a_scan_finds(rounds: int, tmp_path, monkeypatch, per_query):
     monkeypatch.setattr("kvstore.registry.history._INDEXED_PER_QUERY", per_query)
     monkeypatch.setattr("kvstore.registry.history.HISTORY_SLICE_RECORDS", 2)
     rng = random.Random(1)
@@ -209,7 +211,7 @@ async def test_the_index_finds_what_a_scan_finds(tmp_path, monkeypatch, per_quer
             of_service = [e for e in scanned if e.name.of == name.of]
             assert await history.since(name.of, limit=4, **query) == of_service[:4]
 
-        for _ in range(12):
+        for _ in range(rounds):
             for _ in range(10):
                 keys = map(instance_key, rng.sample(names, rng.choice((1, 1, 1, 6))))
                 txn = rpc_pb2.TxnRequest(success=[{"request_put": {"key": key}} for key in keys])

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
 from kvstore.registry.liveness import Liveness, TrackedLease
+from tests.unit.sizes import sampled
 
 ALL = 1 << 30
 
@@ -156,8 +156,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=400, deadline=None)
-@given(steps)
+@sampled(steps, quick=100, total=400)
 def test_table_agrees_with_reference_model(
     moves: list[tuple[str, int, int, int, bool]],
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 from kvstore.registry.response_cache import ResponseCache
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
+from tests.unit.sizes import nightly
 
 
 def test_invalidation_removes_only_dependents() -> None:
@@ -107,10 +108,11 @@ def filled(count: int) -> ResponseCache:
     return cache
 
 
+@pytest.mark.parametrize("count", [6_000, nightly(90_000)])
 @pytest.mark.parametrize("cause", ["invalidate", "clear", "large value"])
 @on_loop
-async def test_many_values_are_freed_over_many_iterations(cause: str) -> None:
-    cache = filled(90_000)
+async def test_many_values_are_freed_over_many_iterations(count: int, cause: str) -> None:
+    cache = filled(count)
     section = cache.section("one")
     sizes = [len(section)]
     match cause:
@@ -125,7 +127,7 @@ async def test_many_values_are_freed_over_many_iterations(cause: str) -> None:
         await asyncio.sleep(0)
     assert max(before - after for before, after in pairwise(sizes)) <= 500
     assert cache.size <= cache.max_bytes
-    assert 45_000 < len(section) < 46_000 if cause == "large value" else cache.size == 0
+    assert 0.5 < len(section) / count < 0.5112 if cause == "large value" else cache.size == 0
 
 
 @pytest.mark.parametrize("clear", [False, True])

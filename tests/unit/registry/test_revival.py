@@ -14,14 +14,24 @@ from kvstore.registry import expiry
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import Observer, lagging, payment, registry_cluster
+from tests.unit.sizes import nightly
 
 
 def statuses(observer):
     return [delta.after and delta.after.instance.status for _, delta in observer.deltas]
 
 
-@pytest.mark.parametrize("missed", ["applied", "unapplied"])
-@pytest.mark.parametrize("request_", ["report", "register", "warn"])
+@pytest.mark.parametrize(
+    ("request_", "missed"),
+    [
+        ("report", "applied"),
+        ("report", "unapplied"),
+        ("register", "applied"),
+        ("warn", "unapplied"),
+        nightly("register", "unapplied"),
+        nightly("warn", "applied"),
+    ],
+)
 @on_loop
 async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, request_, missed):
     async with serving(tmp_path, "a", "b", "c") as consul:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from kvstore.security.certificate_names import address_mismatch
+from tests.support.event_loops import on_loop
 
 HERE = "127.0.0.1"
 NAMES = {HERE: ["n1.Example.", "localhost"]}
@@ -28,7 +27,10 @@ ADDRESSES = {"alias.example": ["10.0.0.1", HERE]}
         ),
     ],
 )
-def test_certificate_hosts_are_matched_against_source_address(hosts: str, problem: str) -> None:
+@on_loop
+async def test_certificate_hosts_are_matched_against_source_address(
+    hosts: str, problem: str
+) -> None:
     kinds = {"IP": "IP Address", "DNS": "DNS"}
     found = [
         (kinds[kind], host) for kind, _, host in (each.partition(":") for each in hosts.split())
@@ -42,4 +44,4 @@ def test_certificate_hosts_are_matched_against_source_address(hosts: str, proble
             addresses_of=lambda name: ADDRESSES.get(name, ()),
         )
 
-    assert asyncio.run(check()) == problem
+    assert (await check()) == problem

@@ -15,7 +15,8 @@ import pytest
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS, EtcdError
 from kvstore.security import passwords as module
 from kvstore.security.passwords import Passwords
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
+from tests.support.time_limits import until_async
 
 
 @on_loop
@@ -57,7 +58,7 @@ async def test_sources_share_threads_fairly_and_floods_are_rejected() -> None:
     assert done.count("flood") >= 50
 
 
-@on_loop
+@in_real_time("the test blocks threads while it sleeps")
 async def test_canceled_requests_do_not_exceed_thread_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -81,8 +82,7 @@ async def test_canceled_requests_do_not_exceed_thread_limit(
     monkeypatch.setattr(module, "_load_bcrypt", library)
     passwords = Passwords(4)
     left = [asyncio.create_task(passwords.hash(word, "a")) for word in "12"]
-    while len(begun) < 2:  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
+    await until_async(lambda: len(begun) >= 2)
     for task in left:
         task.cancel()
     await asyncio.gather(*left, return_exceptions=True)

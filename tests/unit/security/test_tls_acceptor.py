@@ -290,6 +290,7 @@ def test_oldest_handshake_is_dropped_at_limit(
         stalled[0].close()
 
 
+@pytest.mark.no_pauses("five rejections must fall into one logging interval")
 def test_rejections_are_counted_and_logging_is_rate_limited(
     step: TlsHarness,
     ca: CertificateAuthority,

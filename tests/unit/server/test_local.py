@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
 import signal
@@ -32,6 +31,7 @@ from kvstore.server.local import (
 )
 from kvstore.server.local_ports import Layout, LayoutError, MemberPorts, choose_layout, port_free
 from kvstore.server.settings import read_settings
+from tests.support.event_loops import in_real_time, run_simulated
 from tests.support.time_limits import until, within_s
 
 
@@ -164,7 +164,7 @@ def test_members_get_a_secrets_key_file(tmp_path: Path, monkeypatch: pytest.Monk
     assert own == data / "secrets.keys"
     assert stat.S_IMODE(own.stat().st_mode) == 0o600
     made = own.read_bytes()
-    asyncio.run(SecretCipher(str(own)).open())
+    run_simulated(SecretCipher(str(own)).open())
     assert keys().read_bytes() == made, "a restart must reuse the key"
     assert keys(KVSTORE_SECRETS_KEY_FILE=str(given)) == given
     assert keys() == given, "existing secrets must stay readable"
@@ -233,7 +233,7 @@ def cluster(
     directory: str = "d",
 ) -> LocalCluster:
     def command(member: MemberPorts, layout: Layout, _directory: Path) -> list[str]:
-        return [sys.executable, "-c", scripts[layout.members.index(member)]]
+        return [sys.executable, "-S", "-c", scripts[layout.members.index(member)]]
 
     return LocalCluster(
         LAYOUT,
@@ -254,10 +254,11 @@ def gone(pids: Sequence[int]) -> bool:
     return all(not Path(f"/proc/{pid}").exists() for pid in pids)
 
 
-def test_members_are_started_announced_and_stopped() -> None:
+@in_real_time("the members are processes")
+async def test_members_are_started_announced_and_stopped() -> None:
     written: list[str] = []
     supervisor = cluster([WELL] * 3, written, once=True)
-    assert asyncio.run(supervisor.run()) == 0
+    assert (await supervisor.run()) == 0
     text = "\n".join(written)
     assert "3 members are ready" in text
     assert "endpoints  127.0.0.1:1,127.0.0.1:2,127.0.0.1:3" in text
@@ -304,13 +305,15 @@ def test_suggested_commands_work_in_the_users_shell(
         (".", "."),
     ],
 )
-def test_data_path_is_displayed_as_a_directory(typed: str, shown: str) -> None:
+@in_real_time("the members are processes")
+async def test_data_path_is_displayed_as_a_directory(typed: str, shown: str) -> None:
     written: list[str] = []
-    assert asyncio.run(cluster([WELL] * 3, written, once=True, directory=typed).run()) == 0
+    assert (await cluster([WELL] * 3, written, once=True, directory=typed).run()) == 0
     assert f"3 members are ready; data in {shown}" in written
 
 
-def test_crashed_member_is_reported_and_the_others_keep_running() -> None:
+@in_real_time("the members are processes")
+async def test_crashed_member_is_reported_and_the_others_keep_running() -> None:
     written: list[str] = []
 
     def write(line: str) -> None:
@@ -321,7 +324,7 @@ def test_crashed_member_is_reported_and_the_others_keep_running() -> None:
             os.kill(os.getpid(), signal.SIGINT)
 
     supervisor = cluster([WELL, CRASHES, WELL], written, write=write)
-    assert asyncio.run(supervisor.run()) == 0
+    assert (await supervisor.run()) == 0
     ended = [line for line in written if "has exited" in line]
     assert ended == [
         "local  node2 has exited (exit code 3); 2 of 3 members are running, which is a quorum"
@@ -329,7 +332,8 @@ def test_crashed_member_is_reported_and_the_others_keep_running() -> None:
     assert written[-1] == "local  all stopped"
 
 
-def test_command_exits_after_the_last_member() -> None:
+@in_real_time("the members are processes")
+async def test_command_exits_after_the_last_member() -> None:
     written: list[str] = []
 
     def write(line: str) -> None:
@@ -339,11 +343,12 @@ def test_command_exits_after_the_last_member() -> None:
                 crash(member)
 
     supervisor = cluster([CRASHES] * 3, written, write=write)
-    assert asyncio.run(supervisor.run()) == 1
+    assert (await supervisor.run()) == 1
     assert written[-1] == "local  all members have exited"
 
 
-def test_second_signal_kills_a_member_that_does_not_stop() -> None:
+@in_real_time("the members are processes")
+async def test_second_signal_kills_a_member_that_does_not_stop() -> None:
     stubborn = WELL.replace(
         'print(\'{"level":"info","msg":"stopped"}\', flush=True); sys.exit(0)', "pass"
     )
@@ -356,7 +361,7 @@ def test_second_signal_kills_a_member_that_does_not_stop() -> None:
             os.kill(os.getpid(), signal.SIGINT)
 
     supervisor = cluster([WELL, WELL, stubborn], written, write=write)
-    assert asyncio.run(supervisor.run()) == 0
+    assert (await supervisor.run()) == 0
     assert "local  node3 killed by SIGKILL" in written
     assert gone([member.process.pid for member in supervisor._members])
 

@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +25,7 @@ from kvstore.server.logging import (
     start_logging,
 )
 from tests.support.builds import on_path
+from tests.support.time_limits import until
 
 
 @pytest.fixture(autouse=True)
@@ -248,16 +248,15 @@ def test_blocked_output_does_not_affect_the_others(tmp_path: Path) -> None:
     with path.open("w") as sound, stalled_writer(bytearray(), sound) as writer:
         for _ in range(2_000):
             writer.emit(record("x" * 50))
-        writer.stop(wait_s=0.5)
-        assert len(path.read_text().splitlines()) == 2_000
+        writer.stop(wait_s=0.05)  # times out, because the pipe is not being read
+        until(lambda: len(path.read_text().splitlines()) == 2_000)
 
 
 def test_moved_file_is_reopened(tmp_path: Path) -> None:
     path, moved = tmp_path / "server.log", tmp_path / "server.log.1"
     log = start_logging(LogConfig(logging.INFO, "json", (str(path),)))
     logging.getLogger("kvstore.x").info("one")
-    while not path.read_text():
-        time.sleep(0.01)
+    until(path.read_text)
     path.rename(moved)
     log.reopen()
     logging.getLogger("kvstore.x").info("two")

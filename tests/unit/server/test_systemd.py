@@ -10,52 +10,48 @@ from pathlib import Path
 import pytest
 
 from kvstore.server.systemd import Supervisor
-from tests.support.time_limits import within_s
+from tests.support.event_loops import on_loop
 
 
 @pytest.mark.parametrize("abstract", [False, True])
-def test_startup_watchdog_and_shutdown_are_notified(
+@on_loop
+async def test_startup_watchdog_and_shutdown_are_notified(
     tmp_path: Path, abstract: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.server.systemd._START_BEAT_S", 0.03)
     name = f"@kvstore-test-{os.getpid()}" if abstract else str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(name.replace("@", "\0") if abstract else name)
-        manager.settimeout(within_s(5))
+        manager.setblocking(False)
         environ = {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "40000"}
 
         async def wait_for_message(expected: bytes, *, before: bytes = b"") -> None:
             """Asserts the next message, skipping any that equal `before`."""
-            while (said := await asyncio.to_thread(manager.recv, 100)) == before:
+            while (said := await asyncio.get_running_loop().sock_recv(manager, 100)) == before:
                 pass
             assert said == expected
 
-        async def live() -> None:
-            supervisor = Supervisor(environ)
-            supervisor.starting()
-            await wait_for_message(b"EXTEND_TIMEOUT_USEC=90000")
-            supervisor.ready("serving")
-            await wait_for_message(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
-            for _ in range(3):
-                await wait_for_message(b"WATCHDOG=1")
-            supervisor.stopping("leaving")
-            await wait_for_message(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
-
-        asyncio.run(live())
+        supervisor = Supervisor(environ)
+        supervisor.starting()
+        await wait_for_message(b"EXTEND_TIMEOUT_USEC=90000")
+        supervisor.ready("serving")
+        await wait_for_message(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
+        for _ in range(3):
+            await wait_for_message(b"WATCHDOG=1")
+        supervisor.stopping("leaving")
+        await wait_for_message(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
 
 
 @pytest.mark.parametrize(
     "environ",
     [{}, {"WATCHDOG_USEC": "1"}, {"NOTIFY_SOCKET": "/nonexistent/x", "WATCHDOG_USEC": "soon"}],
 )
-def test_missing_service_manager_is_harmless(environ: dict[str, str]) -> None:
-    async def live() -> None:
-        supervisor = Supervisor(environ)
-        supervisor.starting()
-        supervisor.ready("serving")
-        supervisor.stopping("leaving")
-
-    asyncio.run(live())
+@on_loop
+async def test_missing_service_manager_is_harmless(environ: dict[str, str]) -> None:
+    supervisor = Supervisor(environ)
+    supervisor.starting()
+    supervisor.ready("serving")
+    supervisor.stopping("leaving")
 
 
 def test_watchdog_of_another_process_is_ignored() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,7 +18,7 @@ from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.access import ApiAccess, from_file
 from kvstore.agent.kubernetes.api import Api
 from tests.support.certificates import CertificateAuthority
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 
 VERSION = "client.authentication.k8s.io/v1"
 PLUGIN = {"exec": {"apiVersion": VERSION, "command": "./plugin", "installHint": "Get it."}}
@@ -60,7 +59,7 @@ def write_plugin(directory: Path, script: str = "", **status: str) -> None:
     (directory / "plugin").chmod(0o755)
 
 
-@on_loop
+@in_real_time("the plugin is a process")
 async def test_plugin_runs_again_when_its_token_expires_or_is_rejected(tmp_path: Path) -> None:
     def respond(request: web.BaseRequest) -> web.Response:
         status = 401 if request.path == "/rejected" else 200
@@ -79,7 +78,7 @@ async def test_plugin_runs_again_when_its_token_expires_or_is_rejected(tmp_path:
     assert (tmp_path / "runs").read_text() == "\n" * 3
 
 
-@on_loop
+@in_real_time("the plugin is a process")
 async def test_plugin_provides_a_client_certificate(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path, "ca")
     server, client = authority.issue("server"), authority.issue("ann")
@@ -108,7 +107,7 @@ async def test_plugin_provides_a_client_certificate(tmp_path: Path) -> None:
         ("sleep 100", "timed out"),
     ],
 )
-@on_loop
+@in_real_time("the plugin is a process")
 async def test_plugin_failure_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, message: str
 ) -> None:
@@ -125,11 +124,11 @@ async def test_plugin_failure_is_reported(
 async def test_retry_after_delays_the_next_request(tmp_path: Path) -> None:
     responses = [web.json_response({}), web.Response(status=429, headers={"Retry-After": "1"})]
     async with serving(tmp_path, {}, lambda _: responses.pop()) as api:
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         with pytest.raises(SourceError, match="429"):
             await api.request("GET", "/")
         await api.request("GET", "/")
-        assert time.monotonic() - started_at >= 1
+        assert asyncio.get_running_loop().time() - started_at == pytest.approx(1, abs=0.1)
 
 
 @pytest.mark.parametrize("body", [{}, {"metadata": {"resourceVersion": "1"}, "items": [7]}])
@@ -140,7 +139,7 @@ async def test_other_json_is_not_mistaken_for_an_empty_list(tmp_path: Path, body
             await api.list("/api/v1/pods")
 
 
-@on_loop
+@in_real_time("the plugin is a process")
 async def test_plugin_output_is_limited(tmp_path: Path) -> None:
     write_plugin(tmp_path, "yes")
     async with serving(tmp_path, PLUGIN, lambda _: web.Response()) as api:

@@ -18,6 +18,7 @@ from kvstore.model.checks.spec import GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 from kvstore.pb import health_pb2 as health
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
+from tests.support.event_loops import in_real_time, on_loop
 from tests.unit.model.checks.test_probes import run_probe
 
 NAME = "web.example.com"
@@ -77,7 +78,8 @@ async def grpc_server(issued: IssuedCertificate) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("kind", TLS)
-def test_certificate_is_verified_unless_skipped(
+@in_real_time("the gRPC server is grpcio")
+async def test_certificate_is_verified_unless_skipped(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trusted, untrusted = (
@@ -91,44 +93,39 @@ def test_certificate_is_verified_unless_skipped(
         async with serving(kind, issued, names) as port:
             return await run_probe(replace(TLS[kind](port), **settings))
 
-    async def go() -> None:
-        ours, theirs = trusted.issue(hosts=(NAME,)), untrusted.issue(hosts=(NAME,))
-        assert (await found(trusted.issue())).verdict is ProbeVerdict.PASSING
-        names.clear()
-        assert (await found(ours, tls_server_name=NAME)).verdict is ProbeVerdict.PASSING
-        assert names == [NAME]
-        assert (await found(theirs, tls_skip_verify=True)).verdict is ProbeVerdict.PASSING
-        for issued, settings, expected_error in (
-            (ours, {}, "IP address mismatch"),
-            (ours, {"tls_server_name": "other.example.com"}, "Hostname mismatch"),
-            (theirs, {"tls_server_name": NAME}, "unable to get local issuer"),
-        ):
-            bad = await found(issued, **settings)
-            assert bad.verdict is ProbeVerdict.CRITICAL
-            assert bad.summary.startswith("certificate verification failed: ")
-            assert expected_error in bad.summary
-
-    asyncio.run(go())
+    ours, theirs = trusted.issue(hosts=(NAME,)), untrusted.issue(hosts=(NAME,))
+    assert (await found(trusted.issue())).verdict is ProbeVerdict.PASSING
+    names.clear()
+    assert (await found(ours, tls_server_name=NAME)).verdict is ProbeVerdict.PASSING
+    assert names == [NAME]
+    assert (await found(theirs, tls_skip_verify=True)).verdict is ProbeVerdict.PASSING
+    for issued, settings, expected_error in (
+        (ours, {}, "IP address mismatch"),
+        (ours, {"tls_server_name": "other.example.com"}, "Hostname mismatch"),
+        (theirs, {"tls_server_name": NAME}, "unable to get local issuer"),
+    ):
+        bad = await found(issued, **settings)
+        assert bad.verdict is ProbeVerdict.CRITICAL
+        assert bad.summary.startswith("certificate verification failed: ")
+        assert expected_error in bad.summary
 
 
 @pytest.mark.parametrize("kind", TLS)
-def test_plaintext_server_fails_tls_check(kind: str) -> None:
+@on_loop
+async def test_plaintext_server_fails_tls_check(kind: str) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
 
-    async def go() -> None:
-        async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
-            port = server.sockets[0].getsockname()[1]
-            found = await run_probe(replace(TLS[kind](port), tls_skip_verify=True))
-            assert found.verdict is ProbeVerdict.CRITICAL
-            assert found.summary.startswith("TLS connection failed: ")
-            if kind == "grpc":
-                plain = await run_probe(GrpcProbe(f"127.0.0.1:{port}"))
-                assert plain.summary == "invalid gRPC response: response is not HTTP/2"
-
-    asyncio.run(go())
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        found = await run_probe(replace(TLS[kind](port), tls_skip_verify=True))
+        assert found.verdict is ProbeVerdict.CRITICAL
+        assert found.summary.startswith("TLS connection failed: ")
+        if kind == "grpc":
+            plain = await run_probe(GrpcProbe(f"127.0.0.1:{port}"))
+            assert plain.summary == "invalid gRPC response: response is not HTTP/2"
 
 
 # ---- gRPC server responses
@@ -221,9 +218,10 @@ async def check_response(response: bytes) -> str:
 
 
 @pytest.mark.parametrize(("response", "expected"), RESPONSES)
-def test_grpc_server_responses(response: bytes, expected: str) -> None:
+@on_loop
+async def test_grpc_server_responses(response: bytes, expected: str) -> None:
     try:
-        assert asyncio.run(check_response(response)) == expected
+        assert (await check_response(response)) == expected
     except (NotGrpcError, GrpcStatusError) as error:
         # The details of a protocol error come from h2.
         assert expected in (str(error), str(error).partition(": ")[0])

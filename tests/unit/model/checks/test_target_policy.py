@@ -60,17 +60,16 @@ def policy(*networks: str) -> TargetPolicy:
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "127.1", "0x7f.1", "2130706433", "017700000001", "::1", "[::1]"[1:-1]]
 )
-def test_numeric_addresses_in_any_spelling_are_validated(host: str) -> None:
-    async def go() -> None:
-        found = await policy(*LOOPBACK).addresses(host, 80)
-        assert found in (["127.0.0.1"], ["::1"])
-        with pytest.raises(TargetError, match="outside the networks"):
-            await policy(*TEN).addresses(host, 80)
-
-    asyncio.run(go())
+@on_loop
+async def test_numeric_addresses_in_any_spelling_are_validated(host: str) -> None:
+    found = await policy(*LOOPBACK).addresses(host, 80)
+    assert found in (["127.0.0.1"], ["::1"])
+    with pytest.raises(TargetError, match="outside the networks"):
+        await policy(*TEN).addresses(host, 80)
 
 
-def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
+@on_loop
+async def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
     lookups: list[str] = []
     real = socket.getaddrinfo
 
@@ -85,36 +84,31 @@ def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(socket, "getaddrinfo", name_server)
 
-    async def go() -> None:
-        guarded = policy(*LOOPBACK)
-        with pytest.raises(TargetError, match=r"resolves to 10\.0\.0\.1"):
-            await guarded.addresses("rebound.example", 80)
-        both = policy(*LOOPBACK, *TEN)
-        assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
-        assert lookups == ["rebound.example"] * 2, "each call must resolve the name once"
-        guarded.close()
-        both.close()
-
-    asyncio.run(go())
+    guarded = policy(*LOOPBACK)
+    with pytest.raises(TargetError, match=r"resolves to 10\.0\.0\.1"):
+        await guarded.addresses("rebound.example", 80)
+    both = policy(*LOOPBACK, *TEN)
+    assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
+    assert lookups == ["rebound.example"] * 2, "each call must resolve the name once"
+    guarded.close()
+    both.close()
 
 
-def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+@on_loop
+async def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def name_server(*_: Any, **__: Any) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", name_server)
 
-    async def go() -> None:
-        anywhere = TargetPolicy(ANYWHERE)
-        with pytest.raises(
-            TargetError, match=r"cannot resolve nowhere\.example: Name or service not known"
-        ):
-            await anywhere.addresses("nowhere.example", 80)
-        with pytest.raises(TargetError):
-            await anywhere.addresses("a" * 70 + ".example", 80)
-        anywhere.close()
-
-    asyncio.run(go())
+    anywhere = TargetPolicy(ANYWHERE)
+    with pytest.raises(
+        TargetError, match=r"cannot resolve nowhere\.example: Name or service not known"
+    ):
+        await anywhere.addresses("nowhere.example", 80)
+    with pytest.raises(TargetError):
+        await anywhere.addresses("a" * 70 + ".example", 80)
+    anywhere.close()
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "loopback", "", "10.0.0.0/33"])

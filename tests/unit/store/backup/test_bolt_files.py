@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.store.backup.bbolt_format import PAGE_BYTES
@@ -15,6 +15,7 @@ from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.bbolt_writer import BoltWriter, Record, in_memory
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError
+from tests.unit.sizes import nightly, sampled, seeds
 
 Buckets = dict[bytes, Sequence[Record]]
 
@@ -46,18 +47,22 @@ RECORDS = st.dictionaries(
 )
 
 
-@given(st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
-def test_buckets_round_trip(
-    tmp_path_factory: pytest.TempPathFactory, tables: dict[bytes, dict[bytes, bytes]]
-) -> None:
+@sampled(st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
+def test_buckets_round_trip(tables: dict[bytes, dict[bytes, bytes]]) -> None:
     buckets: Buckets = {name: sorted(records.items()) for name, records in tables.items()}
-    path = written(buckets, tmp_path_factory.getbasetemp() / "any.db")
-    assert read(path) == buckets
+    with TemporaryDirectory() as directory:
+        assert read(written(buckets, Path(directory, "any.db"))) == buckets
 
 
 @pytest.mark.parametrize(
     ("count", "key_bytes", "value_bytes"),
-    [(20_000, 17, 10), (3_000, 17, 30_000), (300, 5_000, 5), (900, 900, 20_000)],
+    [
+        (20_000, 17, 10),
+        (300, 17, 30_000),
+        nightly(3_000, 17, 30_000),
+        (300, 5_000, 5),
+        (900, 900, 20_000),
+    ],
 )
 def test_multi_level_trees_round_trip(
     tmp_path: Path, count: int, key_bytes: int, value_bytes: int
@@ -68,7 +73,7 @@ def test_multi_level_trees_round_trip(
     assert read(path) == buckets
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(1, 3))
 def test_corrupt_structure_is_rejected_or_read_safely(tmp_path: Path, seed: int) -> None:
     """Without the backup's SHA-256, a corrupt page is detectable but a corrupt value is not."""
     path = written({b"a": many(2_000, 17, 100)}, tmp_path / "file.db")

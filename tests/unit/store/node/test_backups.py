@@ -73,7 +73,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
 
 @on_loop
 async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b", "c", heartbeat_ms=400, election_ms=2000) as nodes:
         leader, follower = await follower_of(nodes)
         follower.runtime.core.pause()
         await put(leader, b"acknowledged")

@@ -360,15 +360,16 @@ def test_writes_wait_while_too_much_is_uncommitted(scale: int) -> None:
     assert all(not outcome.pending and outcome.error is None for outcome in outcomes)
 
 
-def test_writes_that_cannot_commit_in_time_are_rejected_before_they_time_out() -> None:
-    cluster = Cluster(3)
+@pytest.mark.parametrize("scale", [8, nightly(1)])
+def test_writes_that_cannot_commit_in_time_are_rejected_before_they_time_out(scale: int) -> None:
+    cluster = Cluster(3, scale=scale)
     leader = cluster.elect()
     followers = [peer for peer in cluster.peers.values() if peer is not leader]
     for peer in followers:
         peer.slow_disk = True
     outcomes = []
     for number in range(80):
-        outcomes.append(cluster.put(leader, b"%d" % number, bytes(1_000_000)))
+        outcomes.append(cluster.put(leader, b"%d" % number, bytes(1_000_000 // scale)))
         cluster.settle()
     queued = leader.core.proposals.queued
     cluster.tick(45)
@@ -383,7 +384,7 @@ def test_writes_that_cannot_commit_in_time_are_rejected_before_they_time_out() -
     cluster.settle()
     for peer in followers:
         peer.slow_disk = True
-    later = [cluster.put(leader, b"%d" % number, bytes(1_000_000)) for number in range(40)]
+    later = [cluster.put(leader, b"%d" % number, bytes(1_000_000 // scale)) for number in range(40)]
     cluster.settle()
     assert all(outcome.pending for outcome in later)
     assert leader.core.proposals.queued > 20

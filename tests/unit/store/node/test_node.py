@@ -27,6 +27,7 @@ from tests.support import time_limits
 from tests.support.event_loops import SimulatedLoop, in_real_time, on_loop
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
+from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import (
     Nodes,
     forget_log,
@@ -337,18 +338,21 @@ async def test_node_behind_the_compacted_log_receives_a_snapshot(tmp_path: Path)
         assert nodes.network.snapshots == 1
 
 
+@pytest.mark.parametrize("count", [80, nightly(200)])
 @on_loop
-async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(tmp_path: Path) -> None:
+async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(
+    count: int, tmp_path: Path
+) -> None:
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=20) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
-        for number in range(200):
+        for number in range(count):
             await put(leader, b"k%d" % number, bytes(20_000))
-        assert leader.runtime.core.raft.first_index > 100
+        assert leader.runtime.core.raft.first_index > count // 2
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
-        assert (await get(back, b"k199")).count == 1
+        assert (await get(back, b"k%d" % (count - 1))).count == 1
         assert nodes.network.snapshots == 0
 
 

@@ -47,7 +47,6 @@ class FakeNetwork:
 
 @on_loop
 async def test_in_flight_request_is_handled_locally_when_this_member_becomes_leader() -> None:
-
     net = FakeNetwork()
     net.leader = 4
     pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
@@ -59,7 +58,6 @@ async def test_in_flight_request_is_handled_locally_when_this_member_becomes_lea
 
 @on_loop
 async def test_request_to_unresponsive_leader_fails_over_to_its_successor() -> None:
-
     net = FakeNetwork()
     net.leader = 2
     pending = asyncio.create_task(net.calls.call_leader(RENEW, [7]))
@@ -73,7 +71,6 @@ async def test_request_to_unresponsive_leader_fails_over_to_its_successor() -> N
 async def test_request_eventually_fails_without_a_reachable_leader(
     leader: int, error: EtcdError
 ) -> None:
-
     net = FakeNetwork()
     net.leader = leader
     with pytest.raises(EtcdError) as raised:

@@ -18,12 +18,20 @@ from tests.support.time_limits import until_async
 from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, put, running
 
-SETTINGS: dict[str, Any] = {
-    "quota_bytes": 12_000_000,
-    "auto_compaction_retention": 3600.0,
-    "auto_compaction_quota_percent": 50,
-    "unsafe_no_fsync": True,
-}
+
+@pytest.fixture(params=[25_000, nightly(100_000)])
+def size(request: pytest.FixtureRequest) -> int:
+    """Returns the size of a typical value."""
+    return request.param
+
+
+def settings_for(size: int) -> dict[str, Any]:
+    return {
+        "quota_bytes": 120 * size,
+        "auto_compaction_retention": 3600.0,
+        "auto_compaction_quota_percent": 50,
+        "unsafe_no_fsync": True,
+    }
 
 
 async def rewrite(node: Node, sizes: Iterable[int]) -> None:
@@ -36,27 +44,31 @@ async def rewrite(node: Node, sizes: Iterable[int]) -> None:
 
 @pytest.mark.parametrize("count", [100, nightly(250)])
 @on_loop
-@pytest.mark.parametrize("spread", [nightly(0), 90_000])
-async def test_rewrites_never_fill_the_quota(count: int, tmp_path: Path, spread: int) -> None:
+@pytest.mark.parametrize("spread", [nightly(0), 0.9])
+async def test_rewrites_never_fill_the_quota(
+    count: int, tmp_path: Path, size: int, spread: float
+) -> None:
     rng = random.Random(1)
-    async with running(tmp_path, "a", **SETTINGS) as nodes:
+    async with running(tmp_path, "a", **settings_for(size)) as nodes:
         node = nodes.by_name["a"]
-        await rewrite(node, [100_000] * 50)
+        await rewrite(node, [size] * 50)
         assert node.compact_revision <= 0
-        await rewrite(node, (100_000 + rng.randint(-spread, spread) for _ in range(count)))
+        await rewrite(
+            node, (round(size * (1 + rng.uniform(-spread, spread))) for _ in range(count))
+        )
         assert node.compact_revision > 0
         assert (await get(node, b"k", revision=node.revision - 30)).kvs
 
 
 @on_loop
-async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", **SETTINGS) as nodes:
+async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path, size: int) -> None:
+    async with running(tmp_path, "a", **settings_for(size)) as nodes:
         node = nodes.by_name["a"]
         for number in range(80):
-            await put(node, b"live/%d" % number, bytes(100_000))
-        await rewrite(node, [10_000] * 30)
+            await put(node, b"live/%d" % number, bytes(size))
+        await rewrite(node, [size // 10] * 30)
         assert node.compact_revision <= 0
-        await rewrite(node, [100_000] * 60)
+        await rewrite(node, [size] * 60)
         await asyncio.sleep(3)
         index = node.machine.applied_index
         await asyncio.sleep(10)
@@ -65,19 +77,21 @@ async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path) -> None:
 
         request = rpc_pb2.DeleteRangeRequest(key=b"live/", range_end=b"live0")
         await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
-        await until_async(lambda: node.status().db_in_use < 1_000_000)
+        await until_async(lambda: node.status().db_in_use < 10 * size)
 
 
 @on_loop
-async def test_follower_protects_its_smaller_quota_after_a_restart(tmp_path: Path) -> None:
+async def test_follower_protects_its_smaller_quota_after_a_restart(
+    tmp_path: Path, size: int
+) -> None:
     async with running(tmp_path, "a", "b", unsafe_no_fsync=True) as nodes:
         leader = nodes.by_name["a"]
-        await rewrite(leader, [100_000] * 80)
+        await rewrite(leader, [size] * 80)
         await nodes.by_name["b"].stop()
-        follower = await nodes.start("b", nodes.urls("a", "b"), **SETTINGS)
+        follower = await nodes.start("b", nodes.urls("a", "b"), **settings_for(size))
         await nodes.have_lead(leader)
         await until_async(lambda: leader.compact_revision > 0)
-        await rewrite(leader, [100_000] * 60)
+        await rewrite(leader, [size] * 60)
         assert not follower.alarms() and leader.compact_revision < leader.revision - 30
 
 

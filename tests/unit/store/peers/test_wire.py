@@ -108,7 +108,7 @@ def test_invalid_payload_is_rejected(packed: bytes) -> None:
         wire.unpack(packed)
 
 
-@given(st.integers(1, 2), U64, U64, U64, URLS)
+@sampled(st.integers(1, 2), U64, U64, U64, URLS)
 def test_hello_round_trips(
     purpose: int, cluster_id: int, sender: int, target: int, urls: tuple[str, ...]
 ) -> None:
@@ -127,7 +127,7 @@ def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
         wire.read_hello([wire.MAGIC])
 
 
-@given(
+@sampled(
     U64,
     st.lists(st.builds(Member, U64, st.text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
 )

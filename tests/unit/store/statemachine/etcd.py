@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +16,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.ports import free_ports
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until, within_s
 
 __all__ = ("Etcd", "etcdctl", "missing", "running_etcd")
 
@@ -118,21 +117,16 @@ def running_etcd(
         ) as process:
             server = Etcd(client.removeprefix("http://"), Path(data), process)
             try:
-                _wait(server)
+                until(lambda: _is_serving(server), "etcd responds", 20)
                 yield server
             finally:
                 server.close()
                 server.stop()
 
 
-def _wait(server: Etcd) -> None:
-    deadline = time.monotonic() + within_s(20)
-    while time.monotonic() < deadline:
-        response = server.call(rpc_pb2.RangeRequest(key=b"x"))
-        if (
-            not isinstance(response, tuple)
-            or response[0] == grpc.StatusCode.INVALID_ARGUMENT.value[0]
-        ):
-            return  # INVALID_ARGUMENT means that authentication is enabled
-        time.sleep(0.1)
-    raise TimeoutError("etcd is not responding")
+def _is_serving(server: Etcd) -> bool:
+    response = server.call(rpc_pb2.RangeRequest(key=b"x"))
+    # INVALID_ARGUMENT means that authentication is enabled.
+    return (
+        not isinstance(response, tuple) or response[0] == grpc.StatusCode.INVALID_ARGUMENT.value[0]
+    )

@@ -38,7 +38,7 @@ def _listed(store: Store) -> int:
 @pytest.mark.parametrize(
     ("kind", "reopened"),
     [
-        ("memory", False),
+        pytest.param("memory", False, marks=pytest.mark.nightly),
         ("lmdb", True),
         pytest.param("memory", True, marks=pytest.mark.nightly),
         pytest.param("lmdb", False, marks=pytest.mark.nightly),

@@ -10,6 +10,7 @@ import pytest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.store.statemachine import limits
 from kvstore.store.statemachine.overwritten import NEVER, Overwritten
+from tests.unit.sizes import nightly
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.stores import open_store
 
@@ -36,9 +37,10 @@ def test_no_overwrite_is_skipped(seed: int) -> None:
     assert all(stretches.has(main) for main in pick.sample(sorted(changed), 100))
 
 
-def test_append_only_store_is_swept_in_one_step(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [3_000, nightly(20_000)])
+def test_append_only_store_is_swept_in_one_step(count: int, tmp_path: Path) -> None:
     bench = Bench(open_store("lmdb", tmp_path / "store"))
-    for start in range(0, 20_000, 1000):
+    for start in range(0, count, 1000):
         bench.apply_all(PutRequest(key=b"%05d" % key) for key in range(start, start + 1000))
     bench.compact(bench.machine.revision)
     assert bench.machine.sweep(1)
@@ -50,5 +52,5 @@ def test_append_only_store_is_swept_in_one_step(tmp_path: Path) -> None:
     bench.sweep()
     txn = bench.store.read()
     # The tombstone at the compact revision remains, and its put was deleted.
-    assert txn.count("revisions") == txn.count("keys") == 23_000
+    assert txn.count("revisions") == txn.count("keys") == count + 3000
     txn.close()

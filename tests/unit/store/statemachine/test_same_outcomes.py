@@ -14,6 +14,7 @@ from kvstore.store.storage.store import Store
 from raft.types import Entry
 from tests.support.memory_store import MemoryStore
 from tests.support.servers import environment
+from tests.unit.sizes import seeds
 from tests.unit.store.statemachine.kit import tiny_slices
 from tests.unit.store.statemachine.same_log import FIRST_FORM, MIXED, SEED, Log, hashed
 
@@ -55,7 +56,7 @@ def applied_with_interruptions(store: Store, entries: Sequence[Entry], seed: int
     return machine
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(1, 4))
 def test_settings_and_timing_do_not_affect_state(store: Store, seed: int) -> None:
     entries = Log(seed, *MIXED).entries
     expected = applied(entries)

@@ -18,6 +18,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
+from tests.unit.sizes import nightly
 from tests.unit.store.storage.store_kit import TABLES, begin_file, fill, keys_of
 
 FORMATS = {0: 1, 1: 3}
@@ -47,7 +48,7 @@ def test_a_file_is_opened_by_the_engine_that_wrote_it(tmp_path: Path, major: int
     copy.close()
 
 
-@pytest.mark.parametrize("preferred", ["0", "1", "7"])
+@pytest.mark.parametrize("preferred", [nightly("0"), "1", "7"])
 def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, preferred: str) -> None:
     script = (
         "import sys; from pathlib import Path; "

@@ -15,11 +15,12 @@ from kvstore.store.storage.wal_format import parse_name
 from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_reader import decode_entries
 from raft.types import Entry
+from tests.unit.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(4, 20))
 def test_any_range_matches_model(seed: int) -> None:
     """Covers overwrites, segments and large and small records, before and after reopening."""
     rng = random.Random(seed)

@@ -10,6 +10,7 @@ from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import SizeMarks, Wal
 from kvstore.store.storage.wal_format import parse_name
 from raft.types import Entry, HardState
+from tests.unit.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 
@@ -24,7 +25,7 @@ def long_log(disk: FakeDisk, last: int) -> None:
     wal.close()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(4, 12))
 def test_recovered_log_is_same_for_any_settled_index(seed: int) -> None:
     """Covers term changes, overwritten entries and released segments."""
     rng = random.Random(seed)

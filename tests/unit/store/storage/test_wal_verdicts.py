@@ -21,6 +21,7 @@ from kvstore.store.storage.wal_format import (
     read_head,
 )
 from raft.types import Entry, EntryKind, HardState
+from tests.unit.sizes import nightly
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
 
@@ -50,8 +51,11 @@ def small_log(*, close: bool) -> tuple[FakeDisk, Path]:
 GOOD = entries(1, 2) + entries(3, 4, size_bytes=150)
 
 
+@pytest.mark.parametrize("stride", [23, nightly(1)])
 @pytest.mark.parametrize("close", [True, False])
-def test_every_truncation_is_classified_correctly_and_log_stays_usable(close: bool) -> None:
+def test_every_truncation_is_classified_correctly_and_log_stays_usable(
+    stride: int, close: bool
+) -> None:
     disk, path = small_log(close=close)
     whole = bytes(disk.content(path))
     # Each batch is one sector, and is valid only if everything but its padding is present.
@@ -61,7 +65,8 @@ def test_every_truncation_is_classified_correctly_and_log_stays_usable(close: bo
         if any(whole[at : at + 512])
     ]
     served = [GOOD[:1], GOOD[:2], GOOD, GOOD]
-    for left in range(len(whole)):
+    edges = {at + near for at in (*ends, *range(0, len(whole), 512)) for near in range(-2, 3)}
+    for left in (at for at in range(len(whole)) if at in edges or at % stride == 0):
         disk.content(path)[:] = whole[:left]
         if left < HEADER_BYTES:
             with pytest.raises(WalCorruptError):

@@ -10,6 +10,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb import rpc_pb2
 from kvstore.store.watch import WatchHub, limits
+from tests.unit.sizes import nightly
 from tests.unit.store.watch.model import (
     Change,
     ModelHistory,
@@ -64,13 +65,15 @@ def test_publish_visits_only_watchers_of_changed_keys() -> None:
     assert len(take(stream)) == 2
 
 
-def test_a_stalled_stream_holds_a_bounded_number_of_responses_and_bytes() -> None:
+@pytest.mark.parametrize("count", [50, nightly(200)])
+def test_a_stalled_stream_holds_a_bounded_number_of_responses_and_bytes(count: int) -> None:
     history = ModelHistory()
     hub = hub_on(history)
     stream = hub.open(lambda: None)
     stream.request(create(b"k"))
     large = b"x" * (1 << 20)
-    for _ in range(200):
+    assert count * len(large) > 1.5 * limits.BUFFERED_BYTES_MAX
+    for _ in range(count):
         hub.publish(history.commit((b"k", large)))
         pump_dry(hub)
     assert stream.pending <= limits.BUFFERED_RESPONSES_MAX
@@ -79,7 +82,7 @@ def test_a_stalled_stream_holds_a_bounded_number_of_responses_and_bytes() -> Non
     while messages := take(stream, 5):
         seen += [event.kv.mod_revision for message in messages for event in message.events]
         pump_dry(hub)
-    assert seen == list(range(2, 202))
+    assert seen == list(range(2, count + 2))
     assert stream._bytes == 0
 
 
@@ -228,9 +231,10 @@ def test_cancel_in_the_middle_of_a_round() -> None:
     assert [message.watch_id for message in messages if message.canceled] == [0]
 
 
-def test_a_slice_reads_a_bounded_number_of_changes() -> None:
+@pytest.mark.parametrize("count", [3 * limits.SLICE_STEPS, nightly(5000)])
+def test_a_slice_reads_a_bounded_number_of_changes(count: int) -> None:
     history = ModelHistory()
-    history.commit(*((b"k%05d" % number, b"v") for number in range(5000)))
+    history.commit(*((b"k%05d" % number, b"v") for number in range(count)))
     hub = hub_on(history)
     stream = hub.open(lambda: None)
     stream.request(create(b"k", b"l", start_revision=1))
@@ -238,10 +242,10 @@ def test_a_slice_reads_a_bounded_number_of_changes() -> None:
     while hub.pump():
         slices += 1
         assert history.changes_read <= slices * limits.SLICE_STEPS
-    assert slices >= 5000 // limits.SLICE_STEPS
+    assert slices >= count // limits.SLICE_STEPS
     created, events = take(stream)
     assert created.created
-    assert len(events.events) == 5000  # one revision, one response
+    assert len(events.events) == count  # one revision, one response
 
 
 def test_a_round_holds_its_view_for_a_bounded_number_of_changes() -> None:
