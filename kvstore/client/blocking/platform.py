@@ -143,6 +143,7 @@ class Transport(ConnectionBase):
         super().__post_init__()
         self._threads: weakref.WeakSet[Thread] = weakref.WeakSet()
         self._last_channels: dict[str, Any] = {}
+        self._beginning = threading.RLock()
         self._over = threading.Event()
         self.closing.subscribe(self._over.set)
         _open.add(self)
@@ -287,12 +288,13 @@ class Transport(ConnectionBase):
 
     def begin(self, call: Callable[[], T]) -> T:
         """Starts a call that needs a grpcio thread. Raises UnavailableError like `spawn`."""
-        try:
-            with no_fork():
+        # If the thread does not start, no other call may begin on that channel: it would hang.
+        with no_fork(), nullcontext() if self.threads_gone else self._beginning:
+            try:
                 return call()
-        except RuntimeError as error:
-            self._retire_channels()  # grpcio would wait for the thread that never started
-            raise _no_thread(error) from error
+            except RuntimeError as error:
+                self._retire_channels()
+                raise _no_thread(error) from error
 
     def prepare_last_calls(self) -> None:
         """Opens the channels for `_last_unary` before the interpreter shuts down."""

@@ -209,6 +209,29 @@ def test_client_survives_failure_to_start_a_thread(
             assert tree.wait_for(lambda known: known.get("t/k"), TIMEOUT_S)
 
 
+def test_watch_works_if_a_concurrent_one_cannot_start_its_thread(
+    server: Local, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """grpcio counts the failed call, and would start no thread for the next one on its channel."""
+    with Client(server.target) as client, ThreadPoolExecutor(1) as pool:
+        start, concurrent = threading.Thread.start, []
+
+        def refuse(thread: threading.Thread) -> None:
+            if threading.current_thread().name != "kvstore-watch":
+                return start(thread)
+            patch.setattr(threading.Thread, "start", start)
+            concurrent.append(pool.submit(client.watch, "concurrent"))
+            time.sleep(0.1)  # for it to reach the channel
+            raise RuntimeError("can't start new thread")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            client.watch("retried")
+        with concurrent[0].result(TIMEOUT_S) as watch:
+            client.put("concurrent", "value")
+            assert next(iter(watch)).events[0].kv.value == b"value"
+
+
 def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
     released, closed = threading.Event(), threading.Event()
     stuck, well = SimpleNamespace(close=released.wait), SimpleNamespace(close=closed.set)
