@@ -12,6 +12,7 @@ import asyncio
 import selectors
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from queue import SimpleQueue
@@ -57,16 +58,24 @@ def in_real_time(
 def _run_test(run: Callable[..., None], test: Coroutine[Any, Any, None], limit_s: float) -> None:
     """Also fails the test if a callback or a task raises an exception that nothing handles."""
     unhandled: list[dict[str, Any]] = []
+    tasks: weakref.WeakSet[asyncio.Task] = weakref.WeakSet()
 
     def record(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         unhandled.append(context)
         loop.default_exception_handler(context)
 
+    def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task:
+        tasks.add(task := asyncio.Task(work, loop=loop, **options))
+        return task
+
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(record)
+        asyncio.get_running_loop().set_task_factory(create_task)
         await asyncio.wait_for(test, limit_s)
 
     run(main())
+    # asyncio reports a task in a reference cycle only when the garbage collector finds it.
+    unhandled += [{"task": task} for task in tasks if task._log_traceback]
     assert not unhandled, f"unhandled exception in the event loop: {unhandled[0]}"
 
 
@@ -105,6 +114,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self.jobs = 0
         """The number of thread jobs whose completion the loop has not seen yet."""
+        self.hosts = 0
         self.skipped_s = 0.0
         self.foreign_work = ""
         """What ran outside the loop while time was skipped, and so raced the loop's timers."""
@@ -161,9 +171,12 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 class _CountedJobs(SimpleQueue):
     """The queue of a `ThreadWorker`. Simulated time stands still until its jobs have ended."""
 
+    _is_closed = False
+
     def put(self, item: tuple[Callable[[], Any], threads.Report] | None) -> None:
         loop = asyncio._get_running_loop()
-        if item is None or not isinstance(loop, SimulatedLoop):
+        self._is_closed |= item is None
+        if self._is_closed or not isinstance(loop, SimulatedLoop):
             super().put(item)
             return
         job, report = item
@@ -189,6 +202,8 @@ class SimulatedHost(OsHost):
         loop = asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop)
         self._loop = loop
+        loop.hosts += 1
+        self._rng.seed(loop.hosts)  # the same election timeouts in every run
 
     def wall_s(self) -> float:
         return super().wall_s() + self._loop.skipped_s

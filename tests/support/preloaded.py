@@ -113,14 +113,14 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
         call = _arguments.bind(self, *arguments).arguments
         if not _can_preload(call):
             super()._execute_child(*arguments)  # type: ignore[misc]
-            _children.append(self)
+            _children[:] = [*(each for each in _children if each.returncode is None), self]
         else:
             self._spawn(call)
         for observer in observers:
             observer(self)
 
     def _internal_poll(self, *arguments: Any, **options: Any) -> int | None:
-        if self.pid not in _connections:
+        if self.pid not in (_connections or ()):  # None during interpreter shutdown
             return super()._internal_poll(*arguments, **options)  # type: ignore[misc]
         with suppress(subprocess.TimeoutExpired):
             self.wait(0)
@@ -159,11 +159,17 @@ def start() -> None:
 
 def children_cpu_s() -> float:
     """Returns the CPU time of all processes that this one has started, running or not."""
-    _children[:] = [each for each in _children if each.returncode is None]
-    running_s = sum(preloader.process_cpu_s(each.pid) for each in _children)
+    running = [each.pid for each in _children if each.returncode is None]
+    running_s = sum(map(preloader.process_cpu_s, running))
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     preloaded_s = _preloader.cpu_s() if isinstance(_preloader, _Preloader) else 0.0
     return running_s + usage.ru_utime + usage.ru_stime + preloaded_s
+
+
+def kill_children() -> None:
+    """Kills the processes that this one has started. The preloader kills its commands itself."""
+    for child in _children:
+        child.kill()
 
 
 def _wait_for_command(pid: int, options: int) -> tuple[int, int]:

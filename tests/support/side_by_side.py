@@ -10,10 +10,12 @@ third-party tools, which mostly wait.
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import signal
 import traceback
 from collections import deque
+from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -23,8 +25,12 @@ from select import select
 from typing import Any, Final, NoReturn
 
 import pytest
+from _pytest.unraisableexception import collect_unraisable
+
+from tests.support import preloaded
 
 _FLAG: Final = "--side-by-side"
+_EXIT_POLL_S: Final = 1.0
 
 Part = list[pytest.Item]
 
@@ -52,7 +58,8 @@ def run(session: pytest.Session) -> bool | None:
                 has_idle_cpu = 3 * sum(not _waits(each.part) for each in workers) < slots
                 queue = computing if computing and (has_idle_cpu or not waiting) else waiting
                 workers.append(_start(session, queue.popleft(), workers))
-            for worker in select(workers, [], [])[0]:
+            select(workers, [], [], _EXIT_POLL_S)
+            for worker in list(workers):
                 if not worker.receive():
                     workers.remove(worker)
                     _show(session, worker.part, worker.reports, worker.wait())
@@ -92,7 +99,11 @@ class _Worker:
         return self.results.fileno()
 
     def receive(self) -> bool:
-        """Receives the reports of one test. Returns False once the worker has no more."""
+        """Receives the reports of a test, if any. Returns False once the worker has no more."""
+        # A process that a test has forked may keep the pipe open.
+        has_exited = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if not select([self], [], [], 0)[0]:
+            return not has_exited
         try:
             reports = self.results.recv()
         except (EOFError, OSError):
@@ -143,6 +154,7 @@ def _work(session: pytest.Session, part: Part, sender: Connection) -> NoReturn:
     config, exit_code = session.config, 1
     try:
         atexit._clear()  # the main process runs its own handlers
+        signal.signal(signal.SIGINT, _interrupt_once)
         # Forked workers share the capture file's offset and would mix up their output.
         capture = config.pluginmanager.getplugin("capturemanager")
         capture._global_capturing.stop_capturing()
@@ -158,12 +170,19 @@ def _work(session: pytest.Session, part: Part, sender: Connection) -> NoReturn:
         finally:
             session._setupstate.teardown_exact(None)  # stops the servers of an interrupted test
             atexit._run_exitfuncs()
-        sender.send([])  # a process that a test has forked may keep the pipe open
+            preloaded.kill_children()  # in case a fixture's teardown was interrupted
+        sender.send([])
         exit_code = 0
     except Exception:
         traceback.print_exc()
     finally:
         os._exit(exit_code)
+
+
+def _interrupt_once(*_: object) -> NoReturn:
+    """Ctrl-C reaches a worker twice, from the terminal and from the main process."""
+    signal.signal(signal.SIGINT, lambda *_: None)
+    raise KeyboardInterrupt
 
 
 class _ResultSender:
@@ -173,6 +192,16 @@ class _ResultSender:
         self._tw = writer  # pytest uses it for colors
         self._sender = sender
         self._reports: list[pytest.TestReport] = []
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_teardown(
+        self, item: pytest.Item, nextitem: pytest.Item | None
+    ) -> Generator[None]:
+        """Reports exceptions in finalizers, as pytest does at the end of a session."""
+        yield
+        if nextitem is None:
+            gc.collect()
+            collect_unraisable(item.config)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._reports.append(report)

@@ -92,6 +92,19 @@ def test_work_outside_the_loop_needs_real_time(test) -> None:
     in_real_time("works outside the loop")(test)()
 
 
+def test_a_task_that_dies_unnoticed_fails_the_test() -> None:
+    async def die(owner: list) -> None:
+        raise RuntimeError("the task died")
+
+    async def test() -> None:
+        owner = []
+        owner.append(asyncio.create_task(die(owner)))
+        await asyncio.sleep(1)
+
+    with pytest.raises(AssertionError, match="the task died"):
+        on_loop(test)()
+
+
 @pytest.mark.parametrize("decorator", [on_loop, in_real_time("tests the decorator")])
 def test_an_exception_in_a_callback_fails_the_test(decorator) -> None:
     async def test() -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.time_limits import until
 
 CONFTEST = """
 from tests.support import preloaded, side_by_side
@@ -50,6 +51,58 @@ def test_passes_and_failures_are_counted(tmp_path: Path) -> None:
 def test_worker_exit_fails_its_remaining_tests(tmp_path: Path) -> None:
     code, summary = run(tmp_path, test_a=GOOD, test_b=LOST)
     assert (code, "2 failed, 1 passed" in summary) == (1, True), summary
+
+
+FINALIZER = """
+class Faulty:
+    def __del__(self): raise RuntimeError("in a finalizer")
+
+def test_garbage():
+    faulty = Faulty()
+    faulty.itself = faulty
+"""
+CRASH = """
+import os, select
+
+def test_crash():
+    main_pidfd = os.pidfd_open(os.getppid())
+    if not os.fork():
+        select.select([main_pidfd], [], [])
+    os._exit(0)
+"""
+SLOW_TEARDOWN = """
+import subprocess, time, pytest
+from pathlib import Path
+
+@pytest.fixture
+def server():
+    process = subprocess.Popen(["sleep", "100"])
+    yield
+    Path("pid").symlink_to(str(process.pid))
+    time.sleep(100)
+
+def test_server(server): ...
+"""
+FAILS_LATER = """
+from pathlib import Path
+from tests.support.time_limits import until
+
+def test_fails(): assert not until(Path("pid").is_symlink)
+"""
+
+
+def test_exceptions_in_finalizers_and_crashes_after_a_fork_fail(tmp_path: Path) -> None:
+    strict = "-Werror::pytest.PytestUnraisableExceptionWarning"
+    code, output = run(tmp_path, strict, test_a=FINALIZER, test_b=CRASH)
+    assert (code, "in a finalizer" in output) == (1, True), output
+    assert "FAILED test_b.py::test_crash" in output
+
+
+def test_an_interrupted_worker_leaves_no_process(tmp_path: Path) -> None:
+    code, output = run(tmp_path, "-x", test_a=SLOW_TEARDOWN, test_b=FAILS_LATER)
+    assert code == 1, output
+    process = Path("/proc", os.readlink(tmp_path / "pid"))
+    until(lambda: not process.exists(), "the server has exited")
 
 
 LEAK = """
