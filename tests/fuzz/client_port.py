@@ -25,6 +25,7 @@ from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.fuzz.sockets import FakeSocket, settle
+from tests.support.event_loops import SimulatedLoop
 from tests.support.http2_harness import Http2Harness
 from tests.unit.frontends.grpc.http2.raw import PATH, frame, message, request_headers
 from tests.unit.frontends.grpc.http2.server import EchoSession, Methods
@@ -76,7 +77,7 @@ class _SafeMethods(Methods):
 
 @contextmanager
 def _http2() -> Iterator[Feed]:
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
 
         async def once(chunks: list[bytes]) -> int:
             world = Http2Harness(_SafeMethods())
@@ -191,7 +192,7 @@ class _Servers:
 def _http1(connect: Callable[[_Servers], Any], *, with_http1: bool = True) -> Any:
     @contextmanager
     def opened() -> Iterator[Feed]:
-        with asyncio.Runner() as runner:
+        with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
             servers = _Servers()
             runner.run(servers.start(with_http1=with_http1))
 

@@ -17,6 +17,7 @@ from kvstore.frontends.dns.wire import MalformedQuery, read_query, read_simple
 from kvstore.model.instances import Status
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.fuzz.sockets import FakeSocket, settle
+from tests.support.event_loops import SimulatedLoop
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
 __all__ = ("TARGETS",)
@@ -66,7 +67,7 @@ def _udp() -> Iterator[Feed]:
 
 @contextmanager
 def _tcp() -> Iterator[Feed]:
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         desk = _desk()
 
         async def once(chunks: list[bytes]) -> tuple[bool, list[bytes]]:

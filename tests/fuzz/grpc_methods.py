@@ -43,6 +43,7 @@ from tests.fuzz.protobuf import WORDS, repairer
 from tests.fuzz.registry import Feed, Target
 from tests.fuzz.sockets import settle
 from tests.support.apis import build_api
+from tests.support.event_loops import SimulatedLoop, run_simulated
 from tests.unit.frontends.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
 
 __all__ = ("TARGETS", "nested", "request_class", "requests", "serve")
@@ -177,7 +178,10 @@ async def _session(method: BidiMethod, data: bytes) -> None:
 def _open(path: str) -> Any:
     @contextmanager
     def opened() -> Iterator[Feed]:
-        with asyncio.Runner() as runner, TemporaryDirectory() as directory:
+        with (
+            asyncio.Runner(loop_factory=SimulatedLoop) as runner,
+            TemporaryDirectory() as directory,
+        ):
             vault = runner.run(_vault(Path(directory)))
             node: LocalNode | None = None
             table = MethodTable()
@@ -443,7 +447,7 @@ def _every_method() -> list[Method]:
     async def methods() -> list[Method]:
         return list(build_api(LocalNode()).table)
 
-    return asyncio.run(methods())
+    return run_simulated(methods())
 
 
 TARGETS = tuple(_target(method, requests()) for method in _every_method())

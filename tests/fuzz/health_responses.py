@@ -12,6 +12,7 @@ from kvstore.model.checks.limits import OUTPUT_BYTES_MAX
 from kvstore.model.checks.probes import decode_body
 from kvstore.model.checks.spec import BadCheckError
 from tests.fuzz.registry import Feed, Target, stateless
+from tests.support.event_loops import SimulatedLoop
 from tests.unit.extensions.consul.test_check_conversion import BODIES
 from tests.unit.model.checks.test_probes_over_tls import RESPONSES, check_response
 
@@ -20,7 +21,7 @@ __all__ = ("TARGETS",)
 
 @contextmanager
 def _opened() -> Iterator[Feed]:
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
 
         def feed(data: bytes) -> None:
             runner.run(check_response(data))

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 
 from tests.fuzz.registry import Feed, RejectedError, Target
+from tests.support.event_loops import SimulatedLoop
 from tests.support.fast_path import Site, get, put, serving_site
 
 __all__ = ("TARGETS",)
@@ -35,7 +36,7 @@ async def _compare(site: Site, data: bytes) -> None:
 
 @contextmanager
 def _opened() -> Iterator[Feed]:
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         stack = AsyncExitStack()
         site = runner.run(stack.enter_async_context(serving_site()))
         site.version = 7_777_777  # no input blocks

@@ -39,6 +39,7 @@ from raft.types import ConfState, Entry, EntryKind, SnapshotMeta
 from tests.fuzz.on_disk import MSGPACK_WORDS
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.fuzz.sockets import FakeSocket, settle
+from tests.support.event_loops import SimulatedLoop
 
 __all__ = ("TARGETS",)
 
@@ -255,7 +256,7 @@ class _SnapshotPort(_PeerPort):
 @contextmanager
 def _on_loop(make: Callable[[Path], _Port]) -> Iterator[Feed]:
     """Feeds each input twice on separate connections: in one chunk, then fragmented."""
-    with TemporaryDirectory() as directory, asyncio.Runner() as runner:
+    with TemporaryDirectory() as directory, asyncio.Runner(loop_factory=SimulatedLoop) as runner:
 
         async def start() -> _Port:
             return make(Path(directory))

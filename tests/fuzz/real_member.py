@@ -25,6 +25,7 @@ from tests.fuzz.grpc_methods import requests, serve
 from tests.fuzz.protobuf import WORDS
 from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.support.apis import build_api
+from tests.support.event_loops import SimulatedLoop
 from tests.unit.store.node.nodes import Nodes
 
 __all__ = ("TARGETS",)
@@ -84,7 +85,7 @@ class _MonitoredMember:
 @contextmanager
 def _whole_member() -> Iterator[Feed]:
     """Feeds inputs whose first byte selects the method and whose remainder is the request."""
-    with TemporaryDirectory() as directory, asyncio.Runner() as runner:
+    with TemporaryDirectory() as directory, asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         member = _member(Path(directory))
         node = runner.run(member.__aenter__())
         watched, taken = _MonitoredMember(node), 0

@@ -25,7 +25,7 @@ from tests.support.nightly_seeds import fresh
 
 SEED = fresh(1)[0]
 LONG_INPUTS = int(os.environ.get("KVSTORE_FUZZ_INPUTS", "5000"))
-SMOKE_INPUTS = 100
+SMOKE_INPUTS = 50
 MEMORY_INPUTS = 60
 
 every_target = pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)

@@ -63,7 +63,9 @@ from raft.errors import WireError
 from raft.messages import from_wire
 from raft.types import Entry, EntryKind
 from tests.support.apis import build_api
+from tests.support.event_loops import run_simulated
 from tests.support.memory_store import MemoryStore
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.store.storage.fake_disk import FakeDisk
 
@@ -181,7 +183,7 @@ def test_malformed_peer_request_is_rejected(payload: object) -> None:
         return integer_and_flag_of(arguments)
 
     with pytest.raises(EtcdError, match="malformed peer request"):
-        decode_response(asyncio.run(serve_call(handler, msgpack.packb(payload))))
+        decode_response(run_simulated(serve_call(handler, msgpack.packb(payload))))
 
 
 @pytest.mark.parametrize("ttls", [7, [], [1, 2], None])
@@ -196,11 +198,9 @@ def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
         transport: Any = None
         calls = PeerRpcClient(transport, own, lambda: 1, 1.0)
         calls.renew(7, lambda ttl, error: outcomes.append(error))
-        async with asyncio.timeout(2):
-            while not outcomes:  # noqa: ASYNC110 - what it waits for has no event
-                await asyncio.sleep(0)
+        await until_async(lambda: outcomes)
 
-    asyncio.run(renew())
+    run_simulated(renew())
     assert outcomes == [MALFORMED_RESPONSE]
 
 
@@ -443,7 +443,7 @@ def call_txn(payload: bytes, iterations: list[int] | None = None) -> bytes:
         assert isinstance(call.outcome, bytes), call.outcome
         return call.outcome
 
-    return asyncio.run(send())
+    return run_simulated(send())
 
 
 def wide(levels_left: int, width: int, numbers: Iterator[int]) -> rpc_pb2.TxnRequest:

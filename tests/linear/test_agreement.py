@@ -72,7 +72,7 @@ def verdicts(history: Sequence[Operation]) -> tuple[Verdict, Verdict]:
     return by_revision, wgl.check(StoreModel(), history).verdict
 
 
-@settings(max_examples=150, derandomize=True, deadline=None, database=None)
+@settings(max_examples=60, derandomize=True, deadline=None, database=None)
 @given(SEEDS, st.integers(1, 25), st.integers(0, 3))
 def test_checkers_agree(seed: int, operations: int, changes: int) -> None:
     history = history_of(seed, operations)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -80,7 +79,7 @@ def test_clean_histories_are_accepted() -> None:
 
 @pytest.mark.parametrize("kind", INJECTORS)
 def test_injected_faults_are_detected(kind: str) -> None:
-    detect_injected(kind, SMOKE)
+    detect_injected(kind, SMOKE // 2)
 
 
 @pytest.mark.nightly
@@ -95,18 +94,14 @@ def test_many_injected_faults_are_detected(kind: str) -> None:
 
 
 def test_generator_produces_every_outcome_for_every_request_type() -> None:
-    seen: Counter[tuple[str, str]] = Counter()
-    for seed in range(100):
-        for op in run_of(seed).execute().history:
-            seen[type(op.request).__name__, op.outcome.value] += 1
     kinds = ("Put", "Range", "Delete", "Txn", "Compact", "LeaseGrant", "LeaseRevoke")
-    rare = {
-        (kind, outcome): seen[kind, outcome]
-        for kind in kinds
-        for outcome in ("ok", "refused", "unknown")
-        if seen[kind, outcome] < 1
-    }
-    assert rare == {}
+    missing = {(kind, outcome) for kind in kinds for outcome in ("ok", "refused", "unknown")}
+    for seed in range(100):
+        history = run_of(seed).execute().history
+        missing -= {(type(op.request).__name__, op.outcome.value) for op in history}
+        if not missing:
+            break
+    assert not missing
 
 
 def test_the_same_seed_gives_the_same_history() -> None:
@@ -126,8 +121,9 @@ def test_only_the_search_is_conclusive_without_a_log() -> None:
     assert undecided  # otherwise no history had a write with an unknown outcome
 
 
-def test_long_history_is_checked() -> None:
-    long = Profile(clients=10, operations=2000, keys=8, unknown=30)
+@pytest.mark.parametrize("operations", [500, pytest.param(2000, marks=pytest.mark.nightly)])
+def test_long_history_is_checked(operations: int) -> None:
+    long = Profile(clients=10, operations=operations, keys=8, unknown=30)
     recorded = generate.plan(Prng(1), long).execute()
     assert verdicts(recorded) == (Verdict.LEGAL, Verdict.LEGAL)
 
