@@ -169,7 +169,7 @@ def _retries_fsync() -> Patches:
 def _applied_index_lags() -> Patches:
     def seal(self: machine.StateMachine, draft: PendingState) -> bool:
         before, after = self._state, draft.final_state()
-        if after.applied_index == before.applied_index:
+        if after.applied_index == before.applied_index or draft.txn is self._held:
             return False
         stored = after
         if before.applied_index:
