@@ -16,17 +16,18 @@ from hypothesis import strategies as st
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from tests.props.example_counts import examples
+from tests.support.event_loops import SimulatedLoop
 from tests.support.http2_harness import Http2Harness, split_at
 from tests.unit.frontends.grpc.http2.raw import PATH, frame, message, request_headers
 
 
 @pytest.fixture(scope="module")
 def runner() -> Iterator[asyncio.Runner]:
-    with asyncio.Runner() as one:
+    with asyncio.Runner(loop_factory=SimulatedLoop) as one:
         yield one
 
 
-@examples(100)
+@examples(40)
 @given(data=st.binary(max_size=400), opening=st.integers(0, 2), cuts=st.lists(st.integers(0, 500)))
 def test_arbitrary_bytes_are_handled(
     runner: asyncio.Runner, data: bytes, opening: int, cuts: list[int]
@@ -133,7 +134,7 @@ def encoded(steps: list[tuple[Any, ...]]) -> bytes:
 
 
 @pytest.mark.filterwarnings("error")
-@examples(130, suppress_health_check=list(HealthCheck))
+@examples(52, suppress_health_check=list(HealthCheck))
 @given(
     steps=STEPS,
     cuts=st.lists(st.integers(0, 5000), max_size=10),

@@ -101,7 +101,7 @@ def pair(etcd: Etcd) -> Pair:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 12))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 12))]
 )
 def test_random_history_matches_etcd(pair: Pair, seed: int) -> None:
     traffic = Traffic(seed, lambda: pair.bench.machine.revision)

@@ -211,7 +211,7 @@ def _compare(bench: Bench, plain: SimpleModel) -> None:
         assert len(records) == CONFIG.journal_max_records or cut[2] < oldest
 
 
-@examples(100)
+@examples(40)
 @given(st.integers(0, 2**32), st.integers(1, 50), st.booleans())
 def test_batches_and_journal_match_model(seed: int, length: int, tiny: bool) -> None:
     history, bench = History(seed), Bench(MemoryStore(StateMachine.TABLES), CONFIG)
@@ -225,7 +225,7 @@ def test_batches_and_journal_match_model(seed: int, length: int, tiny: bool) -> 
         _compare(bench, history.plain)
 
 
-@examples(50)
+@examples(20)
 @given(st.integers(0, 2**32), st.integers(1, 50))
 def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
     history, rng = History(seed), random.Random(seed)

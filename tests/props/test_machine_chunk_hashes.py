@@ -44,7 +44,7 @@ def agrees(bench: Bench, chunk: ChunkHash) -> bool:
         return run(view.hash_span(chunk.start, chunk.stop, chunk.compact_revision)) == chunk.hash
 
 
-@examples(200)
+@examples(80)
 @given(
     seed=st.integers(0, 2**32),
     length=st.integers(1, 60),

@@ -73,7 +73,7 @@ class _Count:
 
 
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 100))
-@examples(40)
+@examples(16)
 def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
     rng = random.Random(seed)
     bench = Bench(MemoryStore(StateMachine.TABLES))

@@ -93,7 +93,7 @@ def _compare_states(bench: Bench, model: Model) -> None:
     assert replayed == [tuple(event) for event in model.events if event.revision >= since]
 
 
-@examples(150)
+@examples(60)
 @given(seeds, lengths, st.booleans())
 def test_state_machine_matches_model(seed: int, length: int, tiny: bool) -> None:
     with tiny_slices() if tiny else nullcontext():
@@ -124,7 +124,7 @@ def _check_against_model(seed: int, length: int) -> None:
     _compare_states(bench, model)
 
 
-@examples(100)
+@examples(40)
 @given(seeds, lengths)
 def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
     """Batch sizes, slice sizes, sweeps and restarts affect neither responses nor hashes."""
@@ -162,7 +162,7 @@ def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> N
     _check_leftovers(cut, model)
 
 
-@examples(100)
+@examples(40)
 @given(seeds, lengths, st.integers(0, 40))
 def test_older_version_can_continue_interrupted_key_sweep(
     seed: int, length: int, steps: int
@@ -220,7 +220,7 @@ def _check_leftovers(bench: Bench, model: Model) -> None:
         assert main >= at or main in live_then, main
 
 
-@examples(30)
+@examples(12)
 @given(seeds, lengths, st.integers(1, 3))
 def test_pagination_returns_whole_range(seed: int, length: int, limit: int) -> None:
     bench = _bench()
@@ -244,7 +244,7 @@ def test_pagination_returns_whole_range(seed: int, length: int, limit: int) -> N
     assert pages == list(whole.kvs)
 
 
-@examples(30)
+@examples(12)
 @given(seeds, lengths, st.sets(st.integers(0, 59)))
 def test_skipping_unneeded_responses_does_not_affect_state(
     seed: int, length: int, awaited: set[int]

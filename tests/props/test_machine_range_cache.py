@@ -139,7 +139,7 @@ def _exact(cache: RangeCache) -> None:
 @pytest.mark.parametrize("max_bytes", [RANGE_CACHE_BYTES, _SMALL_BYTES])
 @pytest.mark.parametrize("tiny", [False, True])
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 60))
-@examples(15)
+@examples(6)
 def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length: int) -> None:
     rng = random.Random(seed)
     bench = Bench(MemoryStore(StateMachine.TABLES))

@@ -21,7 +21,7 @@ def hash_at(bench: Bench, revision: int) -> HashResult:
         return run(view.hash_kv(revision))
 
 
-@examples(50)
+@examples(20)
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 80))
 def test_retained_hash_equals_hash_before_compaction(seed: int, length: int) -> None:
     rng = random.Random(seed)

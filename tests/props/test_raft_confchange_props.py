@@ -8,12 +8,14 @@ from hypothesis import strategies as st
 from raft.confchange import changed, checked
 from raft.errors import ConfChangeInvalid
 from raft.types import ConfChange, ConfChangeKind, ConfState
+from tests.props.example_counts import examples
 
 CHANGES = st.lists(
     st.builds(ConfChange, st.sampled_from(ConfChangeKind), st.integers(1, 6)), max_size=20
 )
 
 
+@examples(40)
 @given(CHANGES)
 def test_changes_match_set_model(changes: list[ConfChange]) -> None:
     conf = ConfState((1, 2, 3))
@@ -40,12 +42,14 @@ def test_changes_match_set_model(changes: list[ConfChange]) -> None:
         conf = after
 
 
+@examples(40)
 @given(st.sampled_from(ConfChangeKind), st.integers(0, 2**64 - 1), st.binary(max_size=40))
 def test_encoding_round_trips(kind: ConfChangeKind, node_id: int, context: bytes) -> None:
     change = ConfChange(kind, node_id, context)
     assert ConfChange.decode(change.encode()) == change
 
 
+@examples(40)
 @given(st.binary(max_size=30))
 def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:

@@ -131,5 +131,5 @@ class LogMachine(RuleBasedStateMachine):
         assert self.log.applying <= min(self.log.commit, stable)
 
 
-LogMachine.TestCase.settings = examples(25, stateful_step_count=40)
+LogMachine.TestCase.settings = examples(10, stateful_step_count=40)
 TestRaftLog = LogMachine.TestCase

@@ -6,22 +6,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.quorum import VoteResult, committed_index, has_quorum, majority, vote_result
+from tests.props.example_counts import examples
 
 VOTERS = st.sets(st.integers(1, 9), min_size=1, max_size=7)
 
 
+@examples(40)
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
 def test_committed_index(matches: list[int]) -> None:
     held = [i for i in range(21) if sum(match >= i for match in matches) * 2 > len(matches)]
     assert committed_index(matches) == max(held)
 
 
+@examples(40)
 @given(VOTERS, st.sets(st.integers(1, 9)), st.sets(st.integers(1, 9)))
 def test_two_quorums_share_a_voter(voters: set[int], one: set[int], other: set[int]) -> None:
     if has_quorum(voters, one) and has_quorum(voters, other):
         assert voters & one & other
 
 
+@examples(40)
 @given(VOTERS, st.integers(1, 9))
 def test_quorums_of_adjacent_configurations_overlap(voters: set[int], node: int) -> None:
     after = voters ^ {node}
@@ -31,6 +35,7 @@ def test_quorums_of_adjacent_configurations_overlap(voters: set[int], node: int)
             assert size_before + size_after > len(voters | after)
 
 
+@examples(40)
 @given(VOTERS, st.dictionaries(st.integers(1, 9), st.booleans()))
 def test_vote_result(voters: set[int], votes: dict[int, bool]) -> None:
     result = vote_result(voters, votes)

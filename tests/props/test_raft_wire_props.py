@@ -9,13 +9,14 @@ from hypothesis import strategies as st
 
 from raft.errors import WireError
 from raft.messages import from_wire, to_wire
+from tests.props.example_counts import examples
 
 LEAF = st.one_of(
     st.none(),
     st.booleans(),
     st.integers(-2, 2**65),
     st.binary(max_size=12),
-    st.text(max_size=3),
+    st.sampled_from(["", "a", "\0é"]),  # `st.text` takes seconds to build its Unicode table
     st.floats(),
 )
 VALUE = st.recursive(LEAF, lambda inner: st.lists(inner, max_size=5), max_leaves=12)
@@ -36,6 +37,7 @@ NEARLY = st.tuples(
 )
 
 
+@examples(40)
 @given(st.one_of(VALUE, NEARLY))
 def test_arbitrary_input_parses_or_raises_wire_error(wire: Any) -> None:
     try:

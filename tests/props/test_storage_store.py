@@ -79,7 +79,7 @@ def test_store_matches_sorted_dict(kind: str, table: str, key: st.SearchStrategy
     delete = st.tuples(st.just("delete"), key, st.just(b""))
     batch = st.tuples(st.booleans(), st.lists(st.one_of(write, write, delete), max_size=8))
 
-    @examples(25)
+    @examples(10)
     @given(st.lists(batch, max_size=5), st.lists(key, max_size=4))
     def run(
         batches: list[tuple[bool, list[tuple[str, bytes, bytes]]]], probes: list[bytes]
@@ -139,7 +139,7 @@ class Dicts:
         return self.databases[tail].pop(key, None) is not None
 
 
-@examples(50)
+@examples(20)
 @given(st.lists(long_key.map(lambda key: b"a" * 400 + key), max_size=12, unique=True))
 def test_deleting_all_long_keys_frees_every_node(keys: list[bytes]) -> None:
     engine = Dicts()

@@ -161,7 +161,7 @@ class Run:
         self.wal = None
 
 
-@examples(150)
+@examples(60)
 @given(st.integers(0, 2**32))
 def test_acknowledged_writes_survive_any_crash(seed: int) -> None:
     run = Run(seed)
@@ -197,7 +197,7 @@ def grown(seed: int) -> Run:
     return run
 
 
-@examples(50)
+@examples(20)
 @given(st.integers(0, 2**32), st.data())
 def test_corrupt_data_is_never_returned(seed: int, data: st.DataObject) -> None:
     run = grown(seed)

@@ -102,7 +102,7 @@ class HubMachine(RuleBasedStateMachine):
 
 
 TestHub = HubMachine.TestCase
-TestHub.settings = examples(15, stateful_step_count=30)
+TestHub.settings = examples(6, stateful_step_count=30)
 
 
 @pytest.fixture
@@ -112,7 +112,7 @@ def tiny_bounds() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("tiny_bounds")
-@examples(35)
+@examples(14)
 @given(st.integers(0, 1 << 32))
 def test_long_random_walk_preserves_watch_guarantees(seed: int) -> None:
     walk(World(STREAMS), seed)

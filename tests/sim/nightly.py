@@ -67,7 +67,7 @@ _FULL_RUN_SEEDS = {
 """The seeds per profile that make a full run. Only then is a fault kind that never fired a
 failure."""
 _TOO_FEW = "too few"
-_TIMES = "8"
+_TIMES = "20"
 """The effort multiplier for property tests, relative to a normal test run."""
 _PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0", "-p", "tests.support.pieces")
 
