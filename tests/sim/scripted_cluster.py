@@ -18,6 +18,8 @@ from tests.sim.world import SECOND
 
 KEY = b"k"
 """A key that is written during setup."""
+_HEALTHY_CONNECTION_S = 1.0
+"""Shorter than in production, because simulating an idle cluster costs CPU time too."""
 _API = "/etcdserverpb."
 
 
@@ -50,6 +52,10 @@ class DirectedCluster:
     def until(self, condition: Callable[[], bool], seconds: float = 60) -> None:
         self.run(seconds, condition)
         assert condition(), f"condition not met within {seconds} s"
+
+    def settle(self) -> None:
+        """Runs until new connections are old enough for a membership change."""
+        self.run(_HEALTHY_CONNECTION_S + 1)
 
     def send(
         self, process: Process, method: str, request: Any, seconds: int = 20
@@ -105,7 +111,8 @@ def peer_urls(process: Process) -> list[str]:
 def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[DirectedCluster]:
     """Yields a cluster whose members have been connected long enough to be considered active.
     `settings` override fields of `NodeConfig`."""
-    params = Params(seed, "short", 10**9, members)
+    params = Params(seed, "short", 10**9, members, heartbeat_ms=100)
+    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = _HEALTHY_CONNECTION_S
     hooks = sys.get_asyncgen_hooks()
     # Async generators of killed processes never finish; see `run`.
     sys.set_asyncgen_hooks(finalizer=lambda _: None)
@@ -118,7 +125,7 @@ def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[DirectedC
             sim.until(lambda: all(process.serving for process in sim.members))
             put = rpc_pb2.PutRequest(key=KEY, value=b"v")
             assert sim.call(sim.leader, "KV/Put", put).status is CallStatus.OK
-            sim.run(6)
+            sim.settle()
             yield sim
             sim.cluster.dispose()
     finally:

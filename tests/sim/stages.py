@@ -66,6 +66,7 @@ STAGES = (
         (
             "tests/sim/test_changing_members.py",
             "tests/sim/test_lease_checkpoints.py",
+            "tests/sim/test_lease_stalls.py",
             "-m",
             "nightly",
         ),

@@ -59,8 +59,9 @@ def _same(seeds: range, profile: str) -> None:
 @pytest.mark.parametrize(
     ("profile", "ticks"),
     [
-        ("short", 400),
-        ("edges", 1500),
+        ("edges", 700),
+        pytest.param("short", 2000, marks=pytest.mark.nightly),
+        pytest.param("edges", 1500, marks=pytest.mark.nightly),
         pytest.param("disasters", 2000, marks=pytest.mark.nightly),
         pytest.param("zookeeper", 2000, marks=pytest.mark.nightly),
         pytest.param("znodes", 2000, marks=pytest.mark.nightly),

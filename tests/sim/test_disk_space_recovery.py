@@ -19,7 +19,7 @@ def test_writes_resume_within_one_disk_check(
     full_for_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Seed 29970541097 (long): the delay kept the leader from marking an instance DOWN (I42)."""
-    with directed(3) as sim, monkeypatch.context() as patch:
+    with directed(3, heartbeat_ms=50, election_ms=500) as sim, monkeypatch.context() as patch:
         patch.setattr(_MODULE + "MIN_FREE_DISK_BYTES", MIN_FREE_BYTES)
         patch.setattr(_MODULE + "ENOUGH_FREE_DISK_BYTES", ENOUGH_FREE_BYTES)
         leader = sim.leader

@@ -12,11 +12,9 @@ from tests.sim.scripted_cluster import directed
 from tests.sim.test_lease_stalls import LEASE, KeepAlives, grant
 from tests.sim.world import MS, SECOND
 
-TIMING = {"heartbeat_ms": 100, "election_ms": 1_000}
-
 
 def checkpointing(members=3, seed=1):
-    return directed(members, seed, lease_checkpoints=True, **TIMING)
+    return directed(members, seed, lease_checkpoints=True)
 
 
 def change_leader(sim):
@@ -39,7 +37,7 @@ def checkpoint_of(sim):
 
 @pytest.mark.parametrize("enabled", [False, True])
 def test_a_lease_expires_although_leaders_change_within_its_ttl(enabled) -> None:
-    with directed(3, lease_checkpoints=enabled, **TIMING) as sim:
+    with directed(3, lease_checkpoints=enabled) as sim:
         grant(sim, 20)
         sim.run(14)
         change_leader(sim)
@@ -101,7 +99,7 @@ def _is_gone(revoked):
     return revoked.status is CallStatus.OK or "not found" in revoked.text
 
 
-def random_history(seed: int) -> None:
+def random_history(seed: int, steps: int = 200) -> None:
     """Renews and regrants leases just before they expire, while leaders change and crash."""
     rng = Prng(seed)
     with checkpointing(seed=seed) as sim:
@@ -131,7 +129,7 @@ def random_history(seed: int) -> None:
                 busy.discard(lease_id)
 
         checkpoints = 0
-        for _ in range(200):
+        for _ in range(steps):
             serving = [each for each in sim.members if each.serving]
             lease_id, action = rng.between(1, 12), rng.below(100)
             if action < 60 and lease_id in sim.leader.machine.leases:
@@ -155,10 +153,10 @@ def random_history(seed: int) -> None:
 
 
 def test_no_lease_expires_early_in_a_random_history() -> None:
-    random_history(1)
+    random_history(1, steps=80)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(2, 40))
+@pytest.mark.parametrize("seed", range(1, 40))
 def test_no_lease_expires_early_in_many_random_histories(seed: int) -> None:
     random_history(seed)

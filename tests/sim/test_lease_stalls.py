@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -15,6 +16,7 @@ from tests.sim.scripted_cluster import DirectedCluster, directed
 from tests.sim.world import MS
 
 LEASE = 7
+nightly = partial(pytest.param, marks=pytest.mark.nightly)
 
 
 def grant(sim: DirectedCluster, ttl_s: int, lease_id: int = LEASE) -> None:
@@ -65,7 +67,7 @@ def test_a_leader_that_resumes_from_suspend_does_not_confirm_an_expired_lease(wa
 
 
 def test_a_stall_of_the_leaders_disk_does_not_count_against_a_lease() -> None:
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         leader = sim.leader
         follower = next(each for each in sim.members if each is not leader)
         grant(sim, 2)
@@ -99,7 +101,7 @@ def test_a_pause_of_the_leaders_process_does_not_count_against_a_lease() -> None
 
 
 def test_a_renewal_that_waits_for_a_quorum_protects_its_lease() -> None:
-    with directed(3) as sim:
+    with directed(3, heartbeat_ms=50, election_ms=500) as sim:
         leader = sim.leader
         others = [each for each in sim.members if each is not leader]
         grant(sim, 2)
@@ -118,7 +120,7 @@ def test_a_renewal_that_waits_for_a_quorum_protects_its_lease() -> None:
 @pytest.mark.parametrize("renewed", [False, True])
 def test_a_steady_round_trip_time_does_not_slow_the_lease_clock(renewed: bool) -> None:
     """Reads keep a quorum round of 0.6 s in flight at all times."""
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         leader = sim.leader
         sim.network.params = replace(sim.network.params, delay_ns=(300 * MS, 301 * MS))
         grant(sim, 2)
@@ -140,11 +142,13 @@ def write_while(sim, member, seconds, every_s=0.1, each=lambda: None):
         sim.run(every_s)
 
 
-@pytest.mark.parametrize("every_s", [0.25, 1.25])
-@pytest.mark.parametrize("slow", ["leader", "all"])
+@pytest.mark.parametrize(
+    ("slow", "every_s"),
+    [("leader", 1.25), ("all", 0.25), nightly("leader", 0.25), nightly("all", 1.25)],
+)
 def test_slow_disks_delay_expiry_by_a_few_syncs(slow, every_s) -> None:
     """The long election timeout keeps the slow leader in place."""
-    with directed(3, heartbeat_ms=100, election_ms=3_000) as sim:
+    with directed(3, election_ms=3_000) as sim:
         leader = sim.leader
         follower = next(each for each in sim.members if each is not leader)
         grant(sim, 5)
@@ -175,9 +179,9 @@ def test_repeated_pauses_of_the_leader_do_not_add_up() -> None:
         assert set(leader.machine.leases) == {LEASE}
 
 
-@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("members", [nightly(3), 5])
 def test_a_leader_with_a_slow_disk_hands_over_to_a_member_with_a_fast_one(members) -> None:
-    with directed(members, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(members) as sim:
         old = sim.leader
         term = old.raft.term
         slow = [old, *(each for each in sim.members if each is not old)][: members // 2]
@@ -190,10 +194,16 @@ def test_a_leader_with_a_slow_disk_hands_over_to_a_member_with_a_fast_one(member
         assert sim.leader.raft.term == term + 1
 
 
-@pytest.mark.parametrize("every_s", [0.25, 1.1])
-@pytest.mark.parametrize("syncs_ms", [(700, 700, 700), (900, 600, 600), (120, 90, 90)])
+@pytest.mark.parametrize(
+    ("syncs_ms", "every_s"),
+    [
+        *(((700, 700, 700), 1.1), nightly((700, 700, 700), 0.25)),
+        *(((900, 600, 600), 0.25), nightly((900, 600, 600), 1.1)),
+        *(((120, 90, 90), 1.1), nightly((120, 90, 90), 0.25)),
+    ],
+)
 def test_leadership_stays_while_all_disks_are_slow(syncs_ms, every_s) -> None:
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         leader = sim.leader
         term = leader.raft.term
         members = sorted(sim.members, key=lambda each: each is not leader)
@@ -205,7 +215,7 @@ def test_leadership_stays_while_all_disks_are_slow(syncs_ms, every_s) -> None:
 
 def test_a_slow_leader_stays_if_the_others_are_too_slow_to_elect_a_new_one() -> None:
     """An election takes two syncs, which here is longer than any election timeout."""
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         old = sim.leader
         term = old.raft.term
         others = [each for each in sim.members if each is not old]
@@ -222,7 +232,7 @@ def test_a_slow_leader_stays_if_the_others_are_too_slow_to_elect_a_new_one() -> 
 @pytest.mark.parametrize("position", [0, 1])
 def test_a_slow_leader_tries_another_successor_if_one_does_not_campaign(position) -> None:
     """A member that is low on disk space replicates entries, but does not campaign."""
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         old = sim.leader
         others = [each for each in sim.members if each is not old]
         others.pop(position).raft.suppress_campaigns(True)
@@ -232,7 +242,7 @@ def test_a_slow_leader_tries_another_successor_if_one_does_not_campaign(position
 
 
 def test_occasional_slow_syncs_do_not_move_leadership() -> None:
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         leader = sim.leader
         for _ in range(6):
             leader.disk.extra_ns = 1_400 * MS
@@ -269,7 +279,7 @@ def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> Non
 
 @patch("kvstore.store.node.lease_deadlines.LEASE_EXPIRIES_PER_S", 0.1)
 def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batch() -> None:
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         follower = next(each for each in sim.members if each is not sim.leader)
         grant(sim, 60)
         expired = expire_many(sim, 20)
@@ -291,7 +301,7 @@ def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batc
 
 
 def test_a_deposed_leader_forwards_a_renewal_without_waiting_for_its_disk() -> None:
-    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3) as sim:
         old = sim.leader
         follower = next(each for each in sim.members if each is not old)
         grant(sim, 2)

@@ -69,7 +69,7 @@ def test_lagging_learner_does_not_admit_a_voter() -> None:
     with directed(1) as sim:
         leader = sim.leader
         learner = add(sim, learner=True)
-        sim.run(6)
+        sim.settle()
         # Simulate a member whose client URLs are not published in time.
         joined = add(sim, advertise_client_urls=())
         sim.until(lambda: len(learner.raft.conf.voters) == 2)
@@ -121,7 +121,7 @@ def test_readmitted_member_does_not_elect_a_removed_member(restarts: bool) -> No
         removed, lost = (process for process in sim.members if process is not leader)
         link(sim, sim.network.cut, removed, leader, lost)
         new = add(sim, learner=True)
-        sim.run(6)
+        sim.settle()
         promote = rpc_pb2.MemberPromoteRequest(ID=new.member_id)
         assert sim.call(leader, "Cluster/MemberPromote", promote).status is CallStatus.OK
         sim.remove(leader, removed)

@@ -48,7 +48,7 @@ def test_thirty_learners_keep_up_through_crashes_promotion_and_failover() -> Non
     with directed(3, max_learners=LEARNERS) as sim:
         alone_s = write(sim, sim.leader, 50)
         learners = [add_learner(sim) for _ in range(LEARNERS)]
-        sim.run(6)
+        sim.settle()
         leader = sim.leader
         for _ in range(5):
             assert write(sim, leader, 50) < 1.2 * alone_s
@@ -73,7 +73,7 @@ def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
     with directed(3, max_learners=LEARNER_FAN_OUT + 1) as sim:
         voters = sim.members
         learners = [add_learner(sim) for _ in range(LEARNER_FAN_OUT + 1)]
-        sim.run(6)
+        sim.settle()
         last = max(learners, key=lambda each: each.member_id)
         first = min(learners, key=lambda each: each.member_id)
         for voter in voters:
@@ -94,7 +94,7 @@ def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
 @pytest.mark.slow
 def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
     count = 2 * LEARNER_FAN_OUT + 4
-    with directed(3, max_learners=count, heartbeat_ms=100, election_ms=1_000) as sim:
+    with directed(3, max_learners=count) as sim:
         learners = [add_learner(sim) for _ in range(count)]
         source, *others = sorted(learners, key=lambda each: each.member_id)
         leader = sim.leader
@@ -113,7 +113,7 @@ def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
 def test_requests_through_a_learner_skip_the_replication_delay() -> None:
     with directed(3, max_learners=1) as sim:
         learner = add_learner(sim)
-        sim.run(6)
+        sim.settle()
         follower = next(each for each in sim.members if each not in (learner, sim.leader))
         assert write(sim, learner, 50) < 1.5 * write(sim, follower, 50)
         for _ in range(20):

@@ -129,7 +129,7 @@ def with_learner(sim: DirectedCluster) -> Process:
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=True)
     assert sim.call(sim.leader, "Cluster/MemberAdd", request).status is CallStatus.OK
     learner = sim.join(name)
-    sim.run(6)
+    sim.settle()
     return learner
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -48,6 +49,7 @@ def run(directory: Path, *more: str) -> Progress:
             *("-k", "not of_another_stage", directory / "test_three.py", *more),
         ],
         cwd=full_runs.PAGE.parents[1],
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         check=False,
         capture_output=True,
     )

@@ -18,7 +18,7 @@ def grow(sim: DirectedCluster, count: int) -> list[Process]:
     added = []
     for _ in range(count):
         added.append(add(sim))
-        sim.run(6)
+        sim.settle()
     return added
 
 
@@ -55,7 +55,7 @@ def test_a_first_member_that_lags_accepts_a_leader_that_it_does_not_know(replace
         new = []
         for _ in range(2):
             new.append(add(sim, learner=True, strict_reconfig_check=False))
-            sim.run(6)
+            sim.settle()
             promote = rpc_pb2.MemberPromoteRequest(ID=new[-1].member_id)
             assert sim.call(sim.leader, "Cluster/MemberPromote", promote).status is CallStatus.OK
         write(sim)

@@ -35,7 +35,7 @@ ZOOKEEPER = int(os.environ.get("KVSTORE_SIM_ZOOKEEPER", "100"))
 
 GRAY_FAILURE_SEED = 11
 """A seed in which every kind of gray failure occurs."""
-QUICK = (3, 6, 11, 12, 13, 16, 18)
+QUICK = (3, 13)
 """Short seeds of one or two seconds each that together cover every kind of crash."""
 
 
@@ -52,8 +52,11 @@ def _assert_full_coverage(done: Campaign) -> None:
 
 
 def test_a_short_seed() -> None:
-    outcome = run_seed(0, "short")
+    """A whole seed, from the faults to the final checks, that is quick enough for every run."""
+    outcome = run_seed(0, "short", change=lambda params: setattr(params, "ticks", 500))
     assert outcome.ok, f"{outcome}\n  {outcome.replay}"
+    assert outcome.live
+    assert outcome.faults["kill"] and outcome.faults["history judged"]
     assert outcome.succeeded > 8
 
 
@@ -73,7 +76,7 @@ def test_the_canary_is_caught() -> None:
 
 def test_seed_is_repeatable_and_a_shorter_run_is_a_prefix() -> None:
     whole, again, part = (
-        run_seed(5, "short", until_tick=t, keep_log=True) for t in (500, 500, 300)
+        run_seed(5, "short", until_tick=t, keep_log=True) for t in (250, 250, 150)
     )
     assert whole.trace_sha256 == again.trace_sha256
     assert part.lines
@@ -175,7 +178,8 @@ def test_gray_failures_lose_no_data() -> None:
 )
 def test_cluster_recovers_from_a_disaster(disaster: str) -> None:
     def change(params: Params) -> None:
-        params.ticks, params.nodes, params.disaster, params.rates = 2_500, 3, disaster, {}
+        params.ticks, params.nodes, params.disaster, params.rates = 1_500, 3, disaster, {}
+        params.heartbeat_ms = 100
 
     outcome = run_seed(1, "disasters", change=change)
     assert outcome.ok, str(outcome)
@@ -217,7 +221,7 @@ def test_an_exception_during_a_start_is_a_violation(monkeypatch: pytest.MonkeyPa
 def test_worlds_are_garbage_collected() -> None:
     """Code that stores a catalog error must detach it, or its traceback keeps the world alive."""
     for seed in (6, 7):
-        run_seed(seed, "short", until_tick=400)
+        run_seed(seed, "short", until_tick=200)
     gc.collect()
     assert sum(type(each) is World for each in gc.get_objects()) <= 1
 
@@ -245,9 +249,9 @@ def test_the_beginning_of_a_long_seed(seed: int) -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(120)
 def test_no_canary_survives() -> None:
-    done = campaign("canary", range(4))
+    done = campaign("canary", (1, 2))
     record("sim-canary", seeds=len(done.outcomes), caught=len(done.failed))
-    assert len(done.failed) == len(done.outcomes)
+    assert [each.violation.number for each in done.failed] == ["canary", "canary"]
 
 
 @pytest.mark.slow

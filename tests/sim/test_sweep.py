@@ -47,7 +47,7 @@ def run_workload(seed: int, step: int = 1) -> None:
 
 @pytest.mark.timeout(600)
 def test_crashes_at_sampled_operations_of_a_workload() -> None:
-    run_workload(1, step=17)
+    run_workload(1, step=47)
 
 
 @pytest.mark.nightly

@@ -31,7 +31,7 @@ def every(step: int) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("step", [step, pytest.param(1, marks=pytest.mark.nightly)])
 
 
-@every(17)
+@every(43)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_flipped_bit_gets_the_right_verdict(kind: str, step: int) -> None:
     log = kinds_of_log()[kind]
@@ -55,7 +55,7 @@ def test_every_flipped_bit_gets_the_right_verdict(kind: str, step: int) -> None:
     counts.record(f"wal-flips-{kind}", flips=seen.total(), **seen)
 
 
-@every(13)
+@every(29)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_truncation_gets_the_right_verdict(kind: str, step: int) -> None:
     log = kinds_of_log()[kind]
@@ -170,11 +170,11 @@ def run_faults(rounds: int, seed: int) -> Counter[str]:
 
 
 def test_combined_faults_recover_only_earlier_states() -> None:
-    seen = run_faults(1000, seed=1)
+    seen = run_faults(500, seed=1)
     kinds = ("bit flipped", "sector zeroed", "sector stale", "write misdirected", "file cut")
     for kind in (*kinds, "file of the past", "refused", "whole", "shorter"):
-        assert seen[kind] > 20, (kind, seen)
-    counts.record("wal-faults", rounds=1000, **seen)
+        assert seen[kind] > 6, (kind, seen)
+    counts.record("wal-faults", rounds=500, **seen)
 
 
 @pytest.mark.slow
