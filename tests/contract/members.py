@@ -50,6 +50,7 @@ class Member:
         secured = [each for each in LISTENERS if ca and each != DNS]
         self.tls_ports = dict(zip(secured, free_ports(len(secured)), strict=True))
         self._channels: dict[Path | None, grpc.Channel] = {}
+        self._contexts: dict[Path, ssl.SSLContext] = {}
         self._log_offset = 0
         (keys := server.directory / "secrets.keys").touch(0o600)
         keys.write_bytes(base64.b64encode(b"the same key for all the members"))
@@ -79,7 +80,9 @@ class Member:
     def tls(self, credential: Credential) -> ssl.SSLContext | None:
         if self.ca is None or credential.certificate is None:
             return None
-        return client_context(self.ca.file, credential.certificate)
+        if (key := credential.certificate.cert) not in self._contexts:
+            self._contexts[key] = client_context(self.ca.file, credential.certificate)
+        return self._contexts[key]
 
     def channel(self, credential: Credential = ANONYMOUS) -> grpc.Channel:
         """Returns the channel that all clients with this certificate share."""
@@ -102,10 +105,10 @@ class Member:
         metadata = [("token", credential.token)] if credential.token else []
         return call(request(**fields), timeout=TIMEOUT_S, metadata=metadata)
 
-    def audit_lines(self) -> list[dict[str, Any]]:
-        """Returns the complete lines of `--audit-log=audit.log`."""
+    def audit_lines(self, first: int = 0) -> list[dict[str, Any]]:
+        """Returns the complete lines of `--audit-log=audit.log`, from number `first` on."""
         text = (self.server.directory / "audit.log").read_text()
-        return [json.loads(line) for line in text.split("\n")[:-1]]
+        return [json.loads(line) for line in text.split("\n")[first:-1]]
 
     def close(self) -> None:
         while self._channels:

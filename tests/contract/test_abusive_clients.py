@@ -27,6 +27,7 @@ from tests.contract.drivers import ONE_PER_API, Driver, each_driver, new_name
 from tests.contract.members import Member, single_member
 from tests.support import zookeeper_frames
 from tests.support.attacks import PREFACE, SETTINGS, Bystander, anonymous_mib, h2_frame, p99_s
+from tests.support.event_loops import in_real_time
 from tests.support.servers import Server
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import request_headers
@@ -36,9 +37,10 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 MIB = 1024 * 1024
 PATHS = ("/", "/v3/kv/txn", "/v3/watch", "/api/v1/login", "/v1/txn", "/eureka/apps/a")
 """Paths at which some front end reads a request body."""
-CLIENTS = 4
-"""Concurrent clients per port and finite request."""
+CHUNKS = 100
+"""The chunks of an endless request at scale 1. A body then exceeds every size limit."""
 SEND_S = 4.0
+"""How long a client waits for the member to accept more bytes."""
 GROWTH_MIB = 700
 """Covers the request buffer budget, the bodies being parsed, and allocator overhead."""
 
@@ -62,8 +64,10 @@ class Endless:
 
 
 def gzip_bomb() -> bytes:
+    """Returns the first 200 MiB of a stream of zeros. A full flush makes a block repeatable."""
     packer = zlib.compressobj(9, zlib.DEFLATED, 31)
-    return b"".join(packer.compress(bytes(MIB)) for _ in range(200)) + packer.flush()
+    first, block = (packer.compress(bytes(MIB)) + packer.flush(zlib.Z_FULL_FLUSH) for _ in range(2))
+    return first + 199 * block
 
 
 def abusive_requests() -> Iterator[tuple[str, list[RawRequest]]]:
@@ -196,51 +200,50 @@ def test_a_client_that_does_not_read_is_paused_or_disconnected(
     assert grown < GROWTH_MIB
 
 
-async def send(port: int, request: RawRequest) -> None:
-    """Sends the request without reading, until the server disconnects or the time is up."""
+async def send(port: int, request: RawRequest, connections: contextlib.ExitStack) -> None:
+    """Sends the request without reading, until the server disconnects or accepts no more."""
     with contextlib.suppress(OSError, TimeoutError):
-        async with asyncio.timeout(SEND_S):
-            _, writer = await asyncio.open_connection("127.0.0.1", port)
-            try:
-                writer.transport.pause_reading()  # type: ignore[attr-defined]
-                for chunk in request:
-                    writer.write(chunk)
-                    await writer.drain()
-                    await asyncio.sleep(0.01)
-                await asyncio.sleep(SEND_S)
-            finally:
-                writer.transport.abort()
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        connections.callback(writer.transport.abort)
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        for chunk in request:
+            writer.write(chunk)
+            await asyncio.wait_for(writer.drain(), SEND_S)
+            await asyncio.sleep(0.01)
 
 
 REQUESTS = dict(abusive_requests())
-SLOW = ("scattered values", "numbers", "stall in the middle")
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(each, marks=[pytest.mark.slow] * (each in SLOW)) for each in REQUESTS]
-)
-def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) -> None:
-    async def everywhere() -> None:
+@pytest.mark.parametrize("scale", [1, pytest.param(4, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("name", REQUESTS)
+@in_real_time("the member is a process", limit_s=240)
+async def test_abusive_requests_do_not_delay_other_clients(
+    server: Server, name: str, scale: int
+) -> None:
+    """`scale` multiplies the length of endless requests, and the clients of finite ones."""
+
+    async def everywhere(connections: contextlib.ExitStack) -> None:
         senders = [
-            send(port, request)
+            send(port, islice(request, scale * CHUNKS), connections)
             for port in listeners(server)
             for request in REQUESTS[name]
-            for _ in range(1 if isinstance(request, Endless) else CLIENTS)
+            for _ in range(1 if isinstance(request, Endless) else scale)
         ]
         random.Random(name).shuffle(senders)
-        sending = asyncio.gather(*senders)
-        while not sending.done():
-            held.append(anonymous_mib(server))
-            await asyncio.wait((sending,), timeout=0.3)
-        await sending
+        await asyncio.gather(*senders)
+        await asyncio.to_thread(bystander.wait_for_samples, 10 * scale**2, timeout_s=within_s(10))
 
     log_offset = len(server.log())
     before = anonymous_mib(server)
-    held: list[float] = []
-    with Bystander(server.endpoint) as bystander:
+    grown = 0.0
+    with Bystander(server.endpoint) as bystander, contextlib.ExitStack() as connections:
         began = time.monotonic()
-        asyncio.run(everywhere())
-        grown = max(held) - before
+        sending = asyncio.create_task(everywhere(connections))
+        while not sending.done():
+            await asyncio.wait((sending,), timeout=0.3)
+            grown = max(grown, anonymous_mib(server) - before)
+        await sending
     puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
     turns = [int(each) for each in re.findall(r"blocked for (\d+) ms", server.log()[log_offset:])]
     print(
@@ -256,7 +259,8 @@ def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) 
 
 
 @pytest.mark.nightly
-def test_idle_connections_are_closed(server: Server) -> None:
+@in_real_time("the member is a process", limit_s=IDLE_S + 60)
+async def test_idle_connections_are_closed(server: Server) -> None:
     async def stays_open(port: int, data: bytes) -> str:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(data)
@@ -272,9 +276,6 @@ def test_idle_connections_are_closed(server: Server) -> None:
             writer.transport.abort()
         return ""
 
-    async def everywhere() -> list[str]:
-        data = [b"", b"GET / HT", b"\0", head("/v3/kv/put", "Content-Length: 99") + b"{"]
-        each = [stays_open(port, begun) for port in listeners(server) for begun in data]
-        return [one for one in await asyncio.gather(*each) if one]
-
-    assert asyncio.run(everywhere()) == []
+    data = [b"", b"GET / HT", b"\0", head("/v3/kv/put", "Content-Length: 99") + b"{"]
+    each = [stays_open(port, begun) for port in listeners(server) for begun in data]
+    assert [one for one in await asyncio.gather(*each) if one] == []

@@ -139,7 +139,6 @@ def test_mirror(source: Store, tmp_path: Path) -> None:
         source.etcd.delete(key)
 
 
-@pytest.mark.slow
 def test_a_new_cluster_from_a_backup(source: Store, tmp_path: Path) -> None:
     backup, cluster = Backup(source, tmp_path), make_cluster(tmp_path, extra=FLAGS)
     (server,) = cluster.servers

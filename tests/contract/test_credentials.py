@@ -55,9 +55,6 @@ pytestmark = pytest.mark.process
 
 WITH_LOGINS = [each for each in DRIVERS if each.logins]
 each_login_driver = each_driver(WITH_LOGINS, slow=set(DRIVERS) - set(ONE_PER_API))
-jwt_is_slow = pytest.mark.parametrize(
-    "secured", ["simple", pytest.param("jwt", marks=pytest.mark.slow)], indirect=True
-)
 
 SERVED, REJECTED, HIDDEN = "served", "rejected", "hidden"
 CHANGES: dict[str, Callable[[str], Any]] = {
@@ -131,9 +128,12 @@ class Secured:
 
         It sends a request again if its line is missing, because denials are rate-limited.
         """
+        seen = 0
 
         def all_are_logged() -> bool:
-            lines = [each.items() for each in self.member.audit_lines()]
+            nonlocal seen
+            lines = [each.items() for each in self.member.audit_lines(seen)]
+            seen += len(lines)
             cases[:] = [each for each in cases if not any(each[1].items() <= it for it in lines)]
             return not cases
 
@@ -188,12 +188,8 @@ def secured(
 # ---- every driver --------------------------------------------------------------------------------
 
 
-@jwt_is_slow
 @each_login_driver
-@pytest.mark.parametrize(
-    "change",
-    [pytest.param(each, marks=[pytest.mark.slow] * (each == "other user")) for each in CHANGES],
-)
+@pytest.mark.parametrize("change", CHANGES)
 def test_a_credential_works_until_it_is_invalidated(
     secured: Secured, driver: type[Driver], change: str
 ) -> None:
@@ -206,7 +202,6 @@ def test_a_credential_works_until_it_is_invalidated(
         assert secured.outcome(driver, credential) == (expected, expected), kind
 
 
-@jwt_is_slow
 @each_login_driver
 def test_a_revoked_permission_applies_to_every_credential(
     secured: Secured, driver: type[Driver]
@@ -221,7 +216,6 @@ def test_a_revoked_permission_applies_to_every_credential(
         assert (read != SERVED or driver.is_public, write) == (True, REJECTED), kind
 
 
-@jwt_is_slow
 @each_login_driver
 def test_read_permission_allows_only_reads(secured: Secured, driver: type[Driver]) -> None:
     name, role = secured.records[driver], new_name()
@@ -233,7 +227,6 @@ def test_read_permission_allows_only_reads(secured: Secured, driver: type[Driver
         assert secured.outcome(driver, credential) == (SERVED, REJECTED), kind
 
 
-@jwt_is_slow
 @each_login_driver
 def test_missing_and_wrong_credentials_are_rejected(secured: Secured, driver: type[Driver]) -> None:
     user = secured.add_user()
@@ -249,7 +242,6 @@ def test_missing_and_wrong_credentials_are_rejected(secured: Secured, driver: ty
         assert (read != SERVED, write) == (True, REJECTED), credential
 
 
-@jwt_is_slow
 @each_login_driver
 def test_a_rejected_certificate_overrides_a_valid_login(
     secured: Secured, driver: type[Driver]
@@ -289,7 +281,6 @@ def test_a_token_expires_but_a_password_does_not(tmp_path: Path, kind: str) -> N
             assert secured.outcome(driver, credential) == (expected, expected), (driver, each)
 
 
-@jwt_is_slow
 def test_the_audit_log_names_the_user_of_each_change_and_denial(secured: Secured) -> None:
     def write(driver: type[Driver], credential: Credential) -> None:
         driver(secured.member, credential).write(new_name())
@@ -340,9 +331,6 @@ def request_for(path: str) -> bytes:
     return request.SerializeToString()
 
 
-@pytest.mark.parametrize(
-    "secured", [pytest.param("simple", marks=pytest.mark.slow), "jwt"], indirect=True
-)
 def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
     def outcome(path: str, credential: Credential) -> str:
         method, token = secured.member.channel(credential).stream_stream(path), credential.token
@@ -378,7 +366,6 @@ def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
     )
 
 
-@pytest.mark.slow
 def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:
     """The table includes the `api_handlers` of all extensions."""
     for credential in invalid_credentials(secured).values():

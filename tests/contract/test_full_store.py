@@ -164,7 +164,7 @@ def test_a_lapsed_consul_ttl_check_recovers(member: Member) -> None:
     def status() -> str:
         return str(_http(port, "GET", "/v1/agent/checks")[1]["disk"]["Status"])
 
-    check = {"Name": "disk", "TTL": "2s", "Status": "passing"}
+    check = {"Name": "disk", "TTL": "3s", "Status": "passing"}
     until(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
     _raise_nospace(member.server)
     until(lambda: status() == "critical")

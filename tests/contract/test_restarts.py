@@ -10,7 +10,7 @@ import http.client
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count
@@ -25,13 +25,12 @@ import pytest
 from kvstore.errors import LEADER_CHANGED
 from kvstore.pb import registry_pb2, rpc_pb2
 from tests.contract.declarations import DNS
-from tests.contract.drivers import DRIVERS, ONE_PER_API, Driver, new_name
+from tests.contract.drivers import DRIVERS, Driver, new_name
 from tests.contract.members import TIMEOUT_S, Member, running
 from tests.support import zookeeper_frames as zk
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
-from tests.support.time_limits import until
 from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
 from tests.unit.extensions.eureka.eureka import record
@@ -45,10 +44,10 @@ class Application:
     """Writes records with every driver, and keeps one object of each API alive. Each `use_*` method
     creates its objects on first use, and then sends one round of requests to the current member."""
 
-    def __init__(self, drivers: Sequence[type[Driver]], interval_s: float) -> None:
+    def __init__(self, close_rounds: int) -> None:
         self.rounds: Counter[str] = Counter()
-        self.written: dict[type[Driver], list[str]] = {each: [] for each in drivers}
-        self._interval_s = interval_s
+        self.written: dict[type[Driver], list[str]] = {each: [] for each in DRIVERS}
+        self._close_rounds = close_rounds
         self._numbers = count(1)
         self._lease = 0
         self._session = ""
@@ -57,40 +56,45 @@ class Application:
 
     @contextmanager
     def using(self, member: Member) -> Iterator[None]:
-        """Sends requests to this member, from before the block until after it."""
-        server = member.server
-        self._server, self._ports = server, member.ports
-        uses = {name: getattr(self, name) for name in dir(self) if name.startswith("use_")}
-        uses |= {each.__name__: partial(self._drive, each(member)) for each in self.written}
+        """Connects to this member, and sends a round of requests before and after the block."""
+        self._server, self._ports = member.server, member.ports
+        self._uses = {name: getattr(self, name) for name in dir(self) if name.startswith("use_")}
+        self._uses |= {each.__name__: partial(self._drive, each(member)) for each in DRIVERS}
+        zookeeper_port = self._ports["listen-zookeeper"]
+        with (
+            Rpc(member.server.endpoint, TIMEOUT_S) as self._rpc,
+            RawZooKeeper(zookeeper_port, resume=self._zookeeper_session) as self._zookeeper,
+        ):
+            self.send_during(lambda: None)
+            yield
+            self.send_during(lambda: None)
+
+    def send_during(self, action: Callable[[], object]) -> None:
+        """Starts a round of every kind of request together with the action, and repeats it until
+        the action returns. Only the first rounds follow each other closely, so that a slow host
+        does not get more requests."""
         over = threading.Event()
         failures: list[str] = []
 
         def repeat(name: str) -> None:
-            while not over.wait(self._interval_s * (1 if name.startswith("use_") else 5)):
+            interval_s = 0.01 if name.startswith("use_") else 0.05
+            for number in count(1):
                 try:
-                    uses[name]()
+                    self._uses[name]()
                 except Exception as error:
-                    failures.append(f"{name} at {server.name}: {error!r}")
+                    failures.append(f"{name} at {self._server.name}: {error!r}")
                 self.rounds[name] += 1
-
-        def wait_for_a_round() -> None:
-            before = self.rounds.copy()
-            until(lambda: all(self.rounds[name] > before[name] + 1 for name in uses))
-            assert not failures, "\n".join(failures[:10])
+                if over.wait(interval_s if number < self._close_rounds else TTL_S / 5):
+                    return
 
         with ExitStack() as stack:
-            self._rpc = stack.enter_context(Rpc(server.endpoint, TIMEOUT_S))
-            self._zookeeper = stack.enter_context(
-                RawZooKeeper(self._ports["listen-zookeeper"], resume=self._zookeeper_session)
-            )
-            for name in uses:
+            for name in self._uses:
                 thread = threading.Thread(target=repeat, args=(name,))
                 thread.start()
                 stack.callback(thread.join)
             stack.callback(over.set)
-            wait_for_a_round()
-            yield
-            wait_for_a_round()
+            action()
+        assert not failures, "\n".join(failures[:10])
 
     def _drive(self, driver: Driver) -> None:
         driver.write(name := new_name())
@@ -227,19 +231,15 @@ def transfer_leadership(leader: Member, successor: Member) -> None:
 
 
 @pytest.mark.parametrize(
-    ("restarts", "drivers", "interval_s"),
-    [
-        (3, ONE_PER_API, 0.06),
-        pytest.param(6, DRIVERS, 0.02, marks=pytest.mark.slow),
-        pytest.param(30, ONE_PER_API, 0.01, marks=pytest.mark.slow),
-    ],
-    ids=["short", "every driver", "long"],
+    ("restarts", "close_rounds"),
+    [(3, 1), pytest.param(30, 20, marks=pytest.mark.slow)],
+    ids=["short", "long"],
 )
 def test_no_request_fails_and_nothing_is_lost(
-    tmp_path: Path, restarts: int, drivers: Sequence[type[Driver]], interval_s: float
+    tmp_path: Path, restarts: int, close_rounds: int
 ) -> None:
     cluster = make_cluster(tmp_path, size=3, extra=(f"--election-timeout={1000 * ELECTION_S}",))
-    application = Application(drivers, interval_s)
+    application = Application(close_rounds)
     with running(cluster, shares_port=True) as members:
         for number in range(restarts):
             leader = members[cluster.servers.index(leader_of(cluster))]
@@ -248,10 +248,10 @@ def test_no_request_fails_and_nothing_is_lost(
             restarted = followers[0] if number % 3 == 2 else leader
             used = leader if number % 3 == 2 else followers[number % 3]
             with application.using(used):
-                restarted.restart()
+                application.send_during(restarted.restart)
                 if used is leader:
-                    transfer_leadership(leader, followers[1])
-                    transfer_leadership(followers[1], leader)
+                    application.send_during(partial(transfer_leadership, leader, followers[1]))
+                    application.send_during(partial(transfer_leadership, followers[1], leader))
         restarted.rpc("/etcdserverpb.KV/Range", key=b"a")  # waits until it has caught up
         for driver, names in application.written.items():
             # Some drivers read the list of all their records, so take a sample.
