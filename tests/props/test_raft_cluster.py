@@ -9,7 +9,7 @@ import pytest
 from tests.props.example_counts import TIMES
 from tests.props.raft_cluster import Cluster
 
-SEEDS = 42 * TIMES
+SEEDS = 48 * TIMES
 STEPS = 400
 HEAL_STEPS = 600
 FAULTS = (
@@ -65,16 +65,16 @@ def test_safety_under_faults_and_recovery_after_them() -> None:
     # Verify that every fault was actually injected.
     for name in FAULTS:
         assert counts[name] >= 2 * TIMES, f"{name} occurred too rarely: {counts}"
-    assert counts["applied"] > 3_500 * TIMES, counts
-    assert counts["read"] > 350 * TIMES, counts
-    assert counts["passed on"] > 18 * TIMES, counts
-    assert counts["fetched"] > 35 * TIMES, counts
-    assert counts["fetched for itself"] > 35 * TIMES, counts
+    assert counts["applied"] > 4_000 * TIMES, counts
+    assert counts["read"] > 400 * TIMES, counts
+    assert counts["passed on"] > 20 * TIMES, counts
+    assert counts["fetched"] > 40 * TIMES, counts
+    assert counts["fetched for itself"] > 40 * TIMES, counts
 
 
 @pytest.mark.slow
 def test_many_more_seeds() -> None:
-    for seed in range(SEEDS, 60 * SEEDS):
+    for seed in range(SEEDS, 50 * SEEDS):
         try:
             run(seed)
         except Exception as error:
