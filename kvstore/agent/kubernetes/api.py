@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
@@ -224,7 +223,7 @@ class Api:
         """Waits until both the server's `Retry-After` and the rate limit allow a request."""
         burst_s = REQUEST_BURST / REQUESTS_PER_S
         while True:
-            now = time.monotonic()
+            now = asyncio.get_running_loop().time()
             delay_s = max(self._paused_until, self._next_request_at - burst_s) - now
             if delay_s <= 0:
                 break
@@ -234,7 +233,7 @@ class Api:
     def _pause(self, retry_after: str) -> None:
         """Applies a `Retry-After` value, which the API server gives in seconds."""
         if retry_after.isdecimal():
-            until = time.monotonic() + min(float(retry_after), RETRY_AFTER_MAX_S)
+            until = asyncio.get_running_loop().time() + min(float(retry_after), RETRY_AFTER_MAX_S)
             self._paused_until = max(self._paused_until, until)
 
     def _connection_error(self, error: Exception) -> SourceError:
