@@ -17,13 +17,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.rpc import Rpc
+from tests.support.terminals import free_base_port
+from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 ROOT = Path(__file__).resolve().parents[2]
-# Below the ports of other tests. A cluster needs 24.
-BASE = 7_000 + os.getpid() % 100 * 24
 
 
 def start(data: Path, *flags: str) -> subprocess.Popen[str]:
@@ -80,15 +80,6 @@ def local(data: Path, *flags: str) -> Iterator[Running]:
         process.communicate()
 
 
-def gone(pids: list[int], within_s: float = 0.0) -> bool:
-    deadline = time.monotonic() + within_s
-    while any(alive(pid) for pid in pids):
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.1)
-    return True
-
-
 def alive(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -98,7 +89,7 @@ def alive(pid: int) -> bool:
 
 
 def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
-    with local(tmp_path, f"--base-port={BASE}") as running:
+    with local(tmp_path, f"--base-port={free_base_port()}") as running:
         assert len(running.endpoints) == 3
         assert any("3 members are ready" in line for line in running.lines)
         pids = running.members()
@@ -110,7 +101,7 @@ def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
         assert running.process.returncode == 0
         assert "all stopped" in output
         assert "Traceback" not in output
-        assert gone(pids)
+        assert not any(map(alive, pids))
         first = running.endpoints
     with local(tmp_path) as running:
         assert running.endpoints == first
@@ -126,11 +117,11 @@ def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
         assert "2 of 3 members are running" in exit_line
         # Killing the supervisor terminates all members.
         running.process.kill()
-        assert gone(pids, 20), "members outlive their supervisor"
+        until(lambda: not any(map(alive, pids)), "the members exit with their supervisor")
 
 
 def test_port_conflicts_are_reported(tmp_path: Path) -> None:
-    base = BASE + 2
+    base = free_base_port()
     with socket.create_server(("127.0.0.1", base + 1)):
         process = start(tmp_path / "a", f"--base-port={base}")
         output, _ = process.communicate(timeout=20)
@@ -158,10 +149,10 @@ def test_port_conflicts_are_reported(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_before_it_is_ready(tmp_path: Path) -> None:
+    base = free_base_port()
     for wait_s in (0.0, 0.3, 0.6):
-        process = start(tmp_path, f"--base-port={BASE + 3}")
-        while not children(process.pid) and process.poll() is None:
-            time.sleep(0.01)
+        process = start(tmp_path, f"--base-port={base}")
+        until(lambda it=process: it.poll() is not None or children(it.pid), "a member starts")
         time.sleep(wait_s)
         process.send_signal(signal.SIGINT)
         output, _ = process.communicate(timeout=40)
@@ -173,7 +164,7 @@ def test_ctrl_c_before_it_is_ready(tmp_path: Path) -> None:
 
 @pytest.mark.fresh  # as a user would start it
 def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
-    with local(tmp_path, "--tls", "--nodes=1", f"--base-port={BASE + 18}") as running:
+    with local(tmp_path, "--tls", "--nodes=1", f"--base-port={free_base_port()}") as running:
         (put,) = (line for line in running.lines if line.endswith(" put greeting hello"))
         (curl,) = (line for line in running.lines if line.startswith("  curl "))
         words = shlex.split(put)
@@ -184,7 +175,7 @@ def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
 
 
 def test_services_get_identities(tmp_path: Path) -> None:
-    with local(tmp_path / "data", "--nodes=1", f"--base-port={BASE + 21}") as running:
+    with local(tmp_path / "data", "--nodes=1", f"--base-port={free_base_port()}") as running:
         command = [sys.executable, "-m", "kvstore.cli.main", "mesh", "identity", "order", "--once"]
         where = [str(tmp_path / "identity"), f"--endpoints={running.endpoints[0]}"]
         done = subprocess.run([*command, *where], cwd=ROOT, capture_output=True, text=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import signal
 import socket
 import subprocess
@@ -12,7 +13,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import grpc
@@ -21,7 +22,9 @@ import pytest
 from kvstore.client import Client, KvError
 from kvstore.pb import rpc_pb2
 from tests.support.ports import free_ports
+from tests.support.rpc import Rpc
 from tests.support.servers import READY, make_cluster
+from tests.support.terminals import free_base_port
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
@@ -105,17 +108,23 @@ def test_health_passes_only_when_every_port_is_open(tmp_path: Path) -> None:
         (server,) = cluster.servers
         server.stop()
         server.start(wait=False)
+        # `until` backs off, and would miss a port that opens a few milliseconds late.
         while not is_healthy(server.http_port):
             assert server.running, server.log()
             time.sleep(0.002)
         assert [api for api, port in ports.items() if not accepts(port)] == []
 
 
-def test_shutdown_is_not_delayed_by_backups_in_progress(tmp_path: Path) -> None:
+@pytest.mark.parametrize("megabytes", [3, pytest.param(40, marks=pytest.mark.nightly)])
+def test_shutdown_is_not_delayed_by_backups_in_progress(tmp_path: Path, megabytes: int) -> None:
     ports = free_ports(3)
-    with server(tmp_path, ports) as process, grpc.insecure_channel(f"127.0.0.1:{ports[0]}") as one:
+    fixed_window = [("grpc.http2.bdp_probe", 0)]
+    with (
+        server(tmp_path, ports) as process,
+        grpc.insecure_channel(f"127.0.0.1:{ports[0]}", fixed_window) as one,
+    ):
         put = one.unary_unary("/etcdserverpb.KV/Put")
-        for number in range(40):
+        for number in range(megabytes):
             value = random.Random(number).randbytes(1_000_000)
             put(rpc_pb2.PutRequest(key=b"%d" % number, value=value).SerializeToString(), timeout=10)
         snapshot = one.unary_stream("/etcdserverpb.Maintenance/Snapshot")
@@ -135,22 +144,24 @@ def test_shutdown_is_not_delayed_by_backups_in_progress(tmp_path: Path) -> None:
 
 def test_startup_errors_have_exit_codes_and_messages(tmp_path: Path) -> None:
     ports = free_ports(3)
-    with server(tmp_path / "a", ports):
+    with server(tmp_path / "a", ports) as running:
         client, peer, http = free_ports(3)
         for directory, these, code, expected in (
-            ("b", (ports[0], peer, http), 1, "--listen-client-urls"),
-            ("b", (client, ports[1], http), 1, f"127.0.0.1:{ports[1]}"),
+            ("b", (ports[0], peer, http), 1, f"{ports[0]}.*in use.*--listen-client-urls"),
+            ("b", (client, ports[1], http), 1, f"127.0.0.1:{ports[1]}.*(in use|listens there)"),
             ("b", (client, peer, ports[2]), 1, "--listen-client-http-urls"),
-            ("a", (client, peer, http), 3, "is in use by process"),
+            ("a", (client, peer, http), 3, f"is in use by process {running.pid}"),
         ):
             process = kvstore(*serve_flags(tmp_path / directory, *these))
             output, _ = process.communicate(timeout=within_s(20))
-            assert (process.returncode, expected in output) == (code, True), output
+            assert process.returncode == code and re.search(expected, output), output
             assert "Traceback" not in output
+        with Rpc(f"127.0.0.1:{ports[0]}") as rpc:
+            rpc.put("still", "alive")
 
 
 def test_local_cluster_starts_and_stops_cleanly(tmp_path: Path) -> None:
-    base = 9_600
+    base = free_base_port()
     process = kvstore("local", "--nodes=3", f"--data={tmp_path}", f"--base-port={base}", "--once")
     output, _ = process.communicate(timeout=within_s(40))
     assert process.returncode == 0, output
@@ -180,14 +191,12 @@ def test_cluster_on_unix_sockets(tmp_path: Path) -> None:
         )
 
     def put(name: str, value: str) -> None:
-        deadline = time.monotonic() + 40
-        while True:
-            try:
-                with Client(f"unix://{tmp_path}/{name}.sock", timeout=5) as client:
-                    client.put("last", value)
-                return
-            except KvError:
-                assert time.monotonic() < deadline
+        def succeeds() -> object:
+            with suppress(KvError), Client(f"unix://{tmp_path}/{name}.sock") as client:
+                return client.put("last", value)
+            return None
+
+        until(succeeds, f"{name} accepts a write")
 
     processes = {name: member(name) for name in "ab"}
     try:
@@ -243,7 +252,7 @@ def test_runs_under_the_systemd_unit_of_the_etcd_package(tmp_path: Path) -> None
         "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer,
         "ETCD_LOG_OUTPUTS": str(log),
         "NOTIFY_SOCKET": str(tmp_path / "notify"),
-        "WATCHDOG_USEC": "200000",
+        "WATCHDOG_USEC": "1000000",
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(environ["NOTIFY_SOCKET"])
@@ -260,10 +269,7 @@ def test_runs_under_the_systemd_unit_of_the_etcd_package(tmp_path: Path) -> None
             assert manager.recv(1000) == b"WATCHDOG=1"
             log.rename(tmp_path / "etcd.log.1")
             process.send_signal(signal.SIGHUP)
-            deadline = time.monotonic() + within_s(10)
-            while not log.exists() or "SIGHUP" not in log.read_text():
-                assert time.monotonic() < deadline
-                manager.recv(1000)
+            until(lambda: log.exists() and "SIGHUP" in log.read_text(), "the log is reopened")
             process.send_signal(signal.SIGTERM)
             while (expected := manager.recv(1000)) == b"WATCHDOG=1":
                 pass

@@ -15,25 +15,26 @@ import struct
 import subprocess
 import sys
 import termios
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from kvstore.server.local_ports import LayoutError, MemberPorts, choose_layout
+from kvstore.server.local_ports import choose_layout, port_free
 from tests.support import preloaded
 from tests.support.builds import on_path
 from tests.support.pages import Command, OutputMatcher
 from tests.support.ports import free_ports
-from tests.support.time_limits import until
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import watchers
 
-__all__ = ("BackgroundCommand", "Screen", "Terminals")
+__all__ = ("BackgroundCommand", "Screen", "Terminals", "free_base_port")
 
 WAIT_S = 30.0
 """Timeout for any step; generous because the host may be busy."""
+_OUTPUT_S = WAIT_S / within_s(1)
+"""The same timeout for `until`, which scales it."""
 OPTIONAL_TOOLS = ("dig", "etcdctl", "jq")
 """Optional external tools."""
 
@@ -47,7 +48,7 @@ class Terminals:
     def __init__(self, directory: Path, sources: Path | None = None, program: str = "") -> None:
         """`sources` replaces this checkout's packages, and `program` its `kvstore` command."""
         self.directory = directory
-        self.members = _free_members(directory)
+        self.members = choose_layout(directory, 3, free_base_port()).members
         defaults = choose_layout(directory, len(self.members), None, lambda _: True).members
         self._ports = {
             str(there): str(map_ports)
@@ -203,14 +204,12 @@ def _end(begun: Sequence[BackgroundCommand]) -> None:
         running.wait()
 
 
-def _free_members(directory: Path) -> tuple[MemberPorts, ...]:
-    """Returns ports for three members, ten apart, from this process's port range."""
+def free_base_port() -> int:
+    """Returns a `--base-port` for three members, whose ports are ten apart."""
     while True:
         first, *_, last = free_ports(6)
-        if last - first != 20:
-            continue  # A port in between is in use.
-        with suppress(LayoutError):
-            return choose_layout(directory, 3, first).members
+        if last - first == 20 and all(map(port_free, range(first, last + 4))):
+            return first
 
 
 def _tools(command: Command) -> set[str]:
@@ -256,11 +255,14 @@ class BackgroundCommand:
         them."""
         documented = (self.command.output or ())[:upto]
         expected = len(documented) or 1
-        deadline = time.monotonic() + WAIT_S
-        while len(printed := self._printed()) < expected and time.monotonic() < deadline:
-            if self.process.poll() is not None:
-                self._terminals.fail(self.command, "exited unexpectedly", self.text())
-            time.sleep(0.05)
+        with suppress(AssertionError):  # The checks below show the output.
+            until(
+                lambda: len(self._printed()) >= expected or self.process.poll() is not None,
+                timeout_s=_OUTPUT_S,
+            )
+        printed = self._printed()
+        if len(printed) < expected and self.process.poll() is not None:
+            self._terminals.fail(self.command, "exited unexpectedly", self.text())
         if not documented and len(printed) < expected:
             self._terminals.fail(self.command, "printed nothing", self.text())
         self._terminals.compare(self.command, documented or None, printed[:expected], self.text())
@@ -343,9 +345,9 @@ class Screen:
     def check_screen(self) -> None:
         """Waits until the screen has as many lines as the page shows, and compares them."""
         documented = self._command.output or ()
-        deadline = time.monotonic() + WAIT_S
-        while len(picture := self.picture()) < len(documented) and time.monotonic() < deadline:
-            pass
+        with suppress(AssertionError):  # The comparison shows the screen.
+            until(lambda: len(self.picture()) >= len(documented), timeout_s=_OUTPUT_S)
+        picture = self.picture()
         self._terminals.compare(self._command, documented, picture, "\n".join(picture))
 
     def press(self, key: bytes) -> None:
