@@ -1,6 +1,6 @@
 """Fault injection on real processes: kills, pauses, partitions, bad links, corruption, replacement.
 
-A few rounds of each kind always run. The long campaign reads its counts from the environment:
+One round always runs. The long campaign reads its counts from the environment:
 
     KVSTORE_ROUNDS_KILL=300 KVSTORE_ROUNDS_PAUSE=100 pytest -m slow tests/process/test_nemesis.py
 
@@ -33,10 +33,14 @@ def in_turn(faults: dict[str, Fault], count: int) -> list[tuple[str, Fault]]:
 
 
 @pytest.mark.timeout(300)
-def test_kills(tmp_path: Path) -> None:
-    total = campaign.run("kill", in_turn(KILLS, 2), tmp_path, seed=SEED)
-    assert total["rounds"] == 2
-    assert total["kill"] >= 3
+@pytest.mark.parametrize(
+    "names",
+    [["kill majority"], pytest.param(["kill leader", "kill majority"], marks=pytest.mark.nightly)],
+)
+def test_kills(tmp_path: Path, names: list[str]) -> None:
+    total = campaign.run("kill", [(name, KILLS[name]) for name in names], tmp_path, seed=SEED)
+    assert total["rounds"] == len(names)
+    assert total["kill"] > len(names)
 
 
 @pytest.mark.nightly

@@ -29,9 +29,6 @@ __all__ = ("ROUNDS_PER_CLUSTER", "Campaign", "Round", "run")
 ROUNDS_PER_CLUSTER = 8
 BEFORE_MIN, AFTER_MIN = 30, 30
 """Requests that must succeed before and after the fault for a round to be meaningful."""
-WAIT_S = 15.0
-VOID_MAX = 2
-"""Maximum number of retries of a void round."""
 
 
 @dataclass(frozen=True)
@@ -48,12 +45,10 @@ class Round:
     healthy_s: float
     checked_operations: int
     """Length of the checked history, including earlier rounds."""
-    void: bool
 
     def __str__(self) -> str:
-        state = "VOID" if self.void else "ok"
         return (
-            f"{state:4} {self.fault} ({self.size} members): {self.requests} requests, "
+            f"{self.fault} ({self.size} members): {self.requests} requests, "
             f"{self.unknown} unknown, {self.during} during {self.fault_s:.1f} s of fault, healthy "
             f"{self.healthy_s:.1f} s later, {self.checked_operations} operations checked"
         )
@@ -68,18 +63,18 @@ class Campaign:
         self.rounds: list[Round] = []
 
     def round(self, name: str, fault: Fault) -> Round:
-        """Runs one round. Raises AssertionError on a violation; a void round is not a pass."""
+        """Runs one round. Raises AssertionError on a violation."""
         field, load = self.field, self.load
         known, fired = len(load.history), field.fired + field.proxy.fired
         with load.running():
-            enough = load.wait_acknowledged(BEFORE_MIN, WAIT_S)
+            load.wait_acknowledged(BEFORE_MIN)
             began, acknowledged = time.monotonic(), load.acknowledged
             fault(field)
             ended = time.monotonic()
             field.start_all()
             healthy_s = field.wait_healthy()
             during = load.acknowledged - acknowledged
-            enough &= load.wait_acknowledged(AFTER_MIN, WAIT_S)
+            load.wait_acknowledged(AFTER_MIN)
         assert field.fired + field.proxy.fired != fired, f"{name}: no fault was injected"
         self._verify()
         new = load.history[known:]
@@ -92,7 +87,6 @@ class Campaign:
             fault_s=ended - began,
             healthy_s=healthy_s,
             checked_operations=len(load.history),
-            void=not enough,
         )
         self.rounds.append(result)
         print(result, flush=True)
@@ -143,7 +137,7 @@ def run(
             campaign = Campaign(field, seed=seed)
             try:
                 for label, fault in batch:
-                    _run_until_conclusive(campaign, label, fault)
+                    campaign.round(label, fault)
             except BaseException:
                 print(f"seed {seed}, after {[each.fault for each in campaign.rounds]}")
                 raise
@@ -155,20 +149,12 @@ def run(
     return total
 
 
-def _run_until_conclusive(campaign: Campaign, label: str, fault: Fault) -> None:
-    for _ in range(1 + VOID_MAX):
-        if not campaign.round(label, fault).void:
-            return
-    raise AssertionError(f"{label}: inconclusive after {1 + VOID_MAX} void rounds")
-
-
 def tally(campaign: Campaign) -> Counter[str]:
     """Returns the statistics of a campaign."""
     load, field, rounds = campaign.load, campaign.field, campaign.rounds
     numbers = Counter(
         {
-            "rounds": sum(not each.void for each in rounds),
-            "void rounds": sum(each.void for each in rounds),
+            "rounds": len(rounds),
             "requests": len(load.history),
             "acknowledged": load.acknowledged,
             "unknown": sum(op.outcome is Outcome.UNKNOWN for op in load.history),

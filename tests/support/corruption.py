@@ -11,10 +11,10 @@ from __future__ import annotations
 import json
 import os
 import re
-import time
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from pathlib import Path
+from subprocess import CompletedProcess
 
 import grpc
 
@@ -149,11 +149,15 @@ def replace(field: FaultCluster, server: Server) -> None:
 
 def run(*arguments: str) -> str:
     """Runs a command, retrying while the cluster is not ready for a membership change."""
-    deadline = time.monotonic() + HEALTHY_S
-    while (done := cli(*arguments)).returncode != 0:
-        retryable = "unhealthy cluster" in done.stderr or "leader" in done.stderr
-        assert retryable and time.monotonic() < deadline, done.stderr
-    return done.stdout
+
+    def succeeded() -> CompletedProcess[str] | None:
+        done = cli(*arguments)
+        if done.returncode == 0:
+            return done
+        assert "unhealthy cluster" in done.stderr or "leader" in done.stderr, done.stderr
+        return None
+
+    return str(until(succeeded, "the cluster accepts a membership change", HEALTHY_S).stdout)
 
 
 def recover(field: FaultCluster, server: Server) -> None:
@@ -222,14 +226,15 @@ def helix(field: FaultCluster) -> None:
 
 def recover_together(field: FaultCluster, server: Server) -> None:
     """Like `recover`, for members that can only become healthy together."""
-    deadline = time.monotonic() + 2 * HEALTHY_S
-    while not (server.running and server.healthy() and reads_everything(server)):
-        assert time.monotonic() < deadline, server.log()[-3000:]
+
+    def has_recovered() -> bool:
         if not server.running:
             assert server.wait() == EXIT_CORRUPT, server.log()[-3000:]
             field.fired["damage noticed"] += 1
             server.start(wait=False)
-        time.sleep(0.1)
+        return server.healthy() and reads_everything(server)
+
+    until(has_recovered, f"{server.name} recovers; see {server.log_path}", 2 * HEALTHY_S)
 
 
 def helix_of_logs(field: FaultCluster) -> None:

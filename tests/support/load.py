@@ -36,7 +36,7 @@ from tests.linear.history import (
     WatchResponse,
 )
 from tests.support.rpc import Rpc
-from tests.support.time_limits import QUIET, within_s
+from tests.support.time_limits import QUIET, until, within_s
 
 __all__ = ("Load", "replayed")
 
@@ -86,14 +86,10 @@ class Load:
             for thread in threads:
                 thread.join()
 
-    def wait_acknowledged(self, more: int, timeout_s: float) -> bool:
-        """Returns whether `more` further requests succeed within the timeout."""
-        goal, deadline = self.acknowledged + more, time.monotonic() + timeout_s
-        while self.acknowledged < goal:
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.02)
-        return True
+    def wait_acknowledged(self, more: int) -> None:
+        """Waits until `more` further requests have succeeded."""
+        goal = self.acknowledged + more
+        until(lambda: self.acknowledged >= goal, f"{more} requests succeed", 45)
 
     def number(self) -> int:
         """Returns an unused client ID."""
