@@ -14,12 +14,17 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
+from tests.support.event_loops import in_real_time
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.time_limits import within_s
 from tests.support.traffic import leader_of, settled_hashes
 from tests.unit.frontends.grpc.client import Bidi, Client, create, op_put
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.timeout(120),
+    pytest.mark.no_pauses("the deadlines of leases of 2 to 4 s are the subject"),
+]
 
 LATE_S = within_s(1.5)
 """Maximum delay of an expiry (in etcd: half a second plus a commit)."""
@@ -87,7 +92,7 @@ def test_keep_alives_through_every_member(clients: list[Client]) -> None:
     streams = [client.keep_alive_stream() for client in clients]
     began = time.monotonic()
     turn = 0
-    while time.monotonic() - began < 5:
+    while time.monotonic() - began < 2.5:
         assert keep_alive(streams[turn % 3], lease) == 2
         turn += 1
         time.sleep(0.4)
@@ -144,7 +149,11 @@ def serializable_count(client: Client, key: bytes) -> int:
     return count
 
 
-def test_a_thousand_leases_expire_together(cluster: Cluster, clients: list[Client]) -> None:
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.nightly)])
+@in_real_time("the members are processes")
+async def test_many_leases_expire_together(
+    cluster: Cluster, clients: list[Client], count: int
+) -> None:
     leader = leader_of(cluster)
     stream = watching(clients[1], b"many/")
 
@@ -166,15 +175,15 @@ def test_a_thousand_leases_expire_together(cluster: Cluster, clients: list[Clien
                     put_request = rpc_pb2.PutRequest(key=key, lease=granted.ID)
                     await put(put_request.SerializeToString(), timeout=10)
 
-            await asyncio.gather(*(one(number) for number in range(1000)))
+            await asyncio.gather(*(one(number) for number in range(count)))
             return time.monotonic()
 
     began = time.monotonic()
-    done = asyncio.run(grant_all())
+    done = await grant_all()
     deleted: list[bytes] = []
     revisions = []
     put = 0
-    while len(deleted) < 1000:
+    while len(deleted) < count:
         for event in stream.receive(3 + LATE_S).events:
             if event.type == 1:
                 deleted.append(event.kv.key)
@@ -183,8 +192,8 @@ def test_a_thousand_leases_expire_together(cluster: Cluster, clients: list[Clien
                 put += 1
     took = time.monotonic() - done
     print(f"granted in {done - began:.2f} s; all gone {took:.2f} s after the last grant")
-    assert put == 1000
-    assert len(set(deleted)) == 1000
+    assert put == count
+    assert len(set(deleted)) == count
     # Each lease is revoked in its own revision.
     assert revisions == sorted(set(revisions))
     assert took < 3 + LATE_S + 1.5

@@ -11,7 +11,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.servers import KVSTORE, STABLE_LEADER, Server, make_cluster
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
@@ -35,13 +35,20 @@ def fill(server: Server, count: int, value_bytes: int, name: str = "k") -> None:
             )
 
 
-def test_lagging_member_catches_up_from_the_wal_under_load(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3, extra=("--snapshot-catchup-entries=10",)) as cluster:
+@pytest.mark.parametrize(
+    ("entries", "writer_count"), [(50, 1), pytest.param(300, 2, marks=pytest.mark.nightly)]
+)
+def test_lagging_member_catches_up_from_the_wal_under_load(
+    tmp_path: Path, entries: int, writer_count: int
+) -> None:
+    with make_cluster(
+        tmp_path, size=3, extra=("--snapshot-catchup-entries=10", *STABLE_LEADER)
+    ) as cluster:
         leader = leader_of(cluster)
         lost = next(server for server in cluster.servers if server is not leader)
         lost.kill()
-        fill(leader, 300, 50_000)
-        with Writers(cluster, count=2) as writers:
+        fill(leader, entries, 50_000)
+        with Writers(cluster, writer_count) as writers:
             lost.start()
             writers.wait_success_after(time.monotonic())
         hashes = settled_hashes(cluster)
@@ -49,13 +56,18 @@ def test_lagging_member_catches_up_from_the_wal_under_load(tmp_path: Path) -> No
         assert "sending snapshot" not in "".join(server.log() for server in cluster.servers)
 
 
-def test_new_member_needs_only_one_snapshot_under_load(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, extra=("--snapshot-catchup-entries=10",)) as cluster:
+@pytest.mark.parametrize(
+    ("entries", "writer_count"), [(50, 1), pytest.param(300, 2, marks=pytest.mark.nightly)]
+)
+def test_new_member_needs_only_one_snapshot_under_load(
+    tmp_path: Path, entries: int, writer_count: int
+) -> None:
+    with make_cluster(tmp_path, extra=("--snapshot-catchup-entries=10", *STABLE_LEADER)) as cluster:
         (first,) = cluster.servers
-        fill(first, 300, 50_000)
+        fill(first, entries, 50_000)
         client, peer, http = free_ports(3)
         url = f"http://127.0.0.1:{peer}"
-        with Writers(cluster, count=2) as writers:
+        with Writers(cluster, writer_count) as writers:
             with Rpc(first.endpoint) as rpc:
                 rpc.call("Cluster", "MemberAdd", rpc_pb2.MemberAddRequest(peerURLs=[url]))
             joined = Server(

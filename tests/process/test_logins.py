@@ -24,6 +24,7 @@ from kvstore.client import (
 )
 from kvstore.client.registry import RegistryWatch
 from kvstore.client.registry.values import Status
+from tests.support.event_loops import in_real_time
 from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until, within_s
 
@@ -118,21 +119,19 @@ def test_blocking_client_survives_a_password_change_and_a_restart(
         lease.revoke()
 
 
-def test_async_client_survives_a_password_change(cluster: Cluster, root: Client) -> None:
-    async def live() -> None:
-        async with AsyncClient(cluster.endpoints, user="bo", password="first") as client:
-            lease = await client.lease(TTL_S)
-            async with client.watch("k") as watch:
-                root.call(users.user_passwd("bo", "second"))
-                with pytest.raises(LoginError):
-                    await asyncio.gather(*(client.get("k") for _ in range(9)))
-                client.set_login(user="bo", password="second")
-                await asyncio.gather(*(client.put("k", "1") for _ in range(9)))
-                assert await watch.get(within_s(5)) is not None
-                await asyncio.to_thread(check_renewed, root, lease.id)
-            await lease.revoke()
-
-    asyncio.run(live())
+@in_real_time("the member is a process")
+async def test_async_client_survives_a_password_change(cluster: Cluster, root: Client) -> None:
+    async with AsyncClient(cluster.endpoints, user="bo", password="first") as client:
+        lease = await client.lease(TTL_S)
+        async with client.watch("k") as watch:
+            root.call(users.user_passwd("bo", "second"))
+            with pytest.raises(LoginError):
+                await asyncio.gather(*(client.get("k") for _ in range(9)))
+            client.set_login(user="bo", password="second")
+            await asyncio.gather(*(client.put("k", "1") for _ in range(9)))
+            assert await watch.get(within_s(5)) is not None
+            await asyncio.to_thread(check_renewed, root, lease.id)
+        await lease.revoke()
 
 
 def test_agent_survives_a_password_change(cluster: Cluster, root: Client, tmp_path: Path) -> None:

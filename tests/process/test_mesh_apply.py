@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.servers import make_cluster
+from tests.support.servers import STABLE_LEADER, make_cluster
 
 pytestmark = pytest.mark.process
 
@@ -38,7 +38,7 @@ def begin(endpoint: str, *argv: str) -> subprocess.Popen[str]:
 def test_concurrent_applies_are_atomic(tmp_path: Path) -> None:
     locations = ("MESH_INTERNAL", "MESH_EXTERNAL")
     folders = [folder(tmp_path / location, location) for location in locations]
-    with make_cluster(tmp_path / "data", size=3) as cluster:
+    with make_cluster(tmp_path / "data", size=3, extra=STABLE_LEADER) as cluster:
         first, _, third = cluster.servers
         both = [
             begin(server.endpoint, "apply", "-f", str(path))

@@ -6,7 +6,6 @@ twice.
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import grpc
@@ -26,9 +25,11 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 LONG_ELECTION_TIMEOUT = (f"--election-timeout={1000 * ELECTION_S}",)
 
 
-def test_a_rolling_restart_fails_no_write(tmp_path: Path) -> None:
+@pytest.mark.no_pauses("a member that stops gives its requests only 1 s to complete")
+@pytest.mark.parametrize("clients", [4, pytest.param(12, marks=pytest.mark.nightly)])
+def test_a_rolling_restart_fails_no_write(tmp_path: Path, clients: int) -> None:
     with make_cluster(tmp_path, size=3, extra=LONG_ELECTION_TIMEOUT) as cluster:
-        writers = Writers(cluster)
+        writers = Writers(cluster, clients)
         with writers.running():
             leader = leader_of(cluster)
             for server in sorted(cluster.servers, key=lambda server: server is not leader):
@@ -37,19 +38,22 @@ def test_a_rolling_restart_fails_no_write(tmp_path: Path) -> None:
         writers.verify(cluster)
 
 
-def test_moving_the_leader_fails_no_write(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("clients", "moves"), [(4, 2), pytest.param(12, 4, marks=pytest.mark.nightly)]
+)
+def test_moving_the_leader_fails_no_write(tmp_path: Path, clients: int, moves: int) -> None:
     with (
         make_cluster(tmp_path, size=3, extra=LONG_ELECTION_TIMEOUT) as cluster,
         Client(cluster.endpoints) as client,
     ):
-        writers = Writers(cluster)
+        writers = Writers(cluster, clients)
         with writers.running():
-            for _ in range(4):
+            for _ in range(moves):
                 leader = client.status(endpoint=leader_of(cluster).endpoint).leader
                 client.move_leader(
                     next(m.id for m in client.member_list().members if m.id != leader)
                 )
-                time.sleep(0.5)
+                writers.wait_for_writes()
         writers.verify(cluster)
 
 

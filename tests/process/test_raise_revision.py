@@ -42,7 +42,7 @@ def run(*words: str) -> None:
 def test_watches_and_history_continue(tmp_path: Path) -> None:
     hosts = f"127.0.0.1:{free_ports(1)[0]}"
     with (
-        make_cluster(tmp_path, extra=[f"--listen-zookeeper={hosts}"]) as cluster,
+        make_cluster(tmp_path, extra=[f"--listen-zookeeper={hosts}", "--bcrypt-cost=4"]) as cluster,
         Client(cluster.endpoints) as client,
         kazoo(hosts) as session,
     ):

@@ -54,6 +54,7 @@ def owner(cluster: Cluster, kind: str, name: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("kind", ["lock", "write_lock", "semaphore"])
+@pytest.mark.no_pauses("the owner must get the lock within its TTL of 2 s")
 def test_paused_owner_is_fenced_off(cluster: Cluster, client: Client, kind: str) -> None:
     with owner(cluster, kind, kind) as process:
         assert process.stdin is not None
@@ -77,6 +78,7 @@ def test_paused_owner_is_fenced_off(cluster: Cluster, client: Client, kind: str)
             process.kill()
 
 
+@pytest.mark.no_pauses("the owner must get the lock within its TTL of 2 s")
 def test_lock_of_a_killed_owner_is_released(cluster: Cluster, client: Client) -> None:
     with owner(cluster, "lock", "killed") as process:
         assert process.stdout is not None

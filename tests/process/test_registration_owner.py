@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import subprocess
 import sys
@@ -23,7 +22,8 @@ from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.agents import Agent
 from tests.support.builds import environment
-from tests.support.time_limits import until
+from tests.support.event_loops import in_real_time
+from tests.support.time_limits import until, until_async
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)
@@ -70,22 +70,20 @@ def test_the_client_leaves_its_successor_alone(client: Client, address: str) -> 
 
 
 @SUCCESSORS
-def test_the_agent_leaves_its_successor_alone(
+@in_real_time("the member is a process")
+async def test_the_agent_leaves_its_successor_alone(
     cluster: Cluster, client: Client, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def run() -> None:
-        async with AsyncClient(cluster.endpoints) as calls:
-            old = Registration(calls.registry, instance())
-            old.start()
-            await asyncio.to_thread(until, lambda: old.registered)
-            register(client, instance(address))
-            successor = stored(client)
-            old.drain("stopping")
-            await asyncio.to_thread(until, lambda: "another process" in caplog.text)
-            await old.deregister("stopping", 0.0)
-            assert stored(client) == successor
-
-    asyncio.run(run())
+    async with AsyncClient(cluster.endpoints) as calls:
+        old = Registration(calls.registry, instance())
+        old.start()
+        await until_async(lambda: old.registered)
+        register(client, instance(address))
+        successor = stored(client)
+        old.drain("stopping")
+        await until_async(lambda: "another process" in caplog.text)
+        await old.deregister("stopping", 0.0)
+        assert stored(client) == successor
 
 
 def test_check_results_of_the_old_process_are_rejected(client: Client) -> None:
@@ -179,28 +177,27 @@ def test_the_client_replaces_a_wildcard_address_that_has_a_port(client: Client) 
         assert (registration.instance.address, registration.instance.port) == ("127.0.0.1", 1)
 
 
-def test_a_rejected_check_result_does_not_stop_the_agents_heartbeats(
+@pytest.mark.no_pauses("the instance must meet its TTL of 1 s")
+@in_real_time("the member is a process")
+async def test_a_rejected_check_result_does_not_stop_the_agents_heartbeats(
     cluster: Cluster, client: Client
 ) -> None:
     def report(agent: Registration, output: str) -> None:
         agent.report(Status.STARTING, {"tcp": CheckResult("tcp", Status.STARTING, output)})
 
-    async def run() -> None:
-        async with AsyncClient(cluster.endpoints) as calls:
-            agent = Registration(calls.registry, instance(ttl_s=1))
-            report(agent, "connection refused")
-            agent.start()
-            await asyncio.to_thread(until, lambda: any(e.check_results for e in stored(client)))
-            with (
-                full_store(cluster, client),
-                patch.object(calls.registry, "heartbeat", wraps=calls.registry.heartbeat) as beat,
-            ):
-                report(agent, "timeout")  # not a health change, so a full store rejects it
-                await asyncio.to_thread(until, lambda: beat.call_count >= 3)
-                assert stored(client)[0].check_results[0].output == "connection refused"
-            await agent.deregister("stopping", 0.0)
-
-    asyncio.run(run())
+    async with AsyncClient(cluster.endpoints) as calls:
+        agent = Registration(calls.registry, instance(ttl_s=1))
+        report(agent, "connection refused")
+        agent.start()
+        await until_async(lambda: any(e.check_results for e in stored(client)))
+        with (
+            full_store(cluster, client),
+            patch.object(calls.registry, "heartbeat", wraps=calls.registry.heartbeat) as beat,
+        ):
+            report(agent, "timeout")  # not a health change, so a full store rejects it
+            await until_async(lambda: beat.call_count >= 3)
+            assert stored(client)[0].check_results[0].output == "connection refused"
+        await agent.deregister("stopping", 0.0)
 
 
 def test_agents_on_one_host_keep_distinct_derived_ids(

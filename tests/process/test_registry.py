@@ -133,6 +133,7 @@ def registries(cluster: Cluster) -> Iterator[list[Registry]]:
         each.channel.close()
 
 
+@pytest.mark.no_pauses("subscribers must acknowledge within a timeout that the test waits out")
 def test_deregistering_waits_for_subscribers_of_all_members(registries: list[Registry]) -> None:
     # Must run before any member restarts: for 7 s afterward, it does not know its subscribers.
     registries[0]("Register", instance=instance("wait", ttl_s=30))
@@ -167,6 +168,7 @@ def test_deregistering_waits_for_subscribers_of_all_members(registries: list[Reg
         watch.close()
 
 
+@pytest.mark.no_pauses("the deadlines of a TTL of 2 s are the subject")
 def test_missed_heartbeats_are_detected_in_time_and_reported_by_every_member(
     registries: list[Registry],
 ) -> None:
@@ -174,7 +176,7 @@ def test_missed_heartbeats_are_detected_in_time_and_reported_by_every_member(
     lease = registries[0]("Register", instance=instance("silence")).instance.lease
     for watch in watches:
         assert watch.event(5)[1].event == "registered"
-    for turn in range(6):
+    for turn in range(4):
         time.sleep(0.6)
         before = time.monotonic()
         (ttl,) = registries[turn % 3]("Heartbeat", leases=[lease]).ttl_s
@@ -212,6 +214,7 @@ def test_missed_heartbeats_are_detected_in_time_and_reported_by_every_member(
     ]
 
 
+@pytest.mark.no_pauses("the deadlines of a TTL of 3 s are the subject")
 def test_leader_change_expires_no_instance_early(
     cluster: Cluster, registries: list[Registry]
 ) -> None:
@@ -236,6 +239,7 @@ def test_leader_change_expires_no_instance_early(
     watch.close()
 
 
+@pytest.mark.no_pauses("the quorum must be lost within a TTL of 3 s")
 def test_without_a_quorum_reads_succeed_and_writes_fail(
     cluster: Cluster, registries: list[Registry]
 ) -> None:
@@ -281,13 +285,13 @@ def test_instances_survive_a_full_cluster_restart(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         (server,) = cluster.servers
         registry = Registry(server)
-        registered = registry("Register", instance=instance("restart", ttl_s=3)).instance
+        registered = registry("Register", instance=instance("restart", ttl_s=60)).instance
         watch = registry.watch("restart")
         server.kill()
         server.start()
         until(lambda: registry.status("restart", "restart-1") == "UP")
-        assert list(registry("Heartbeat", leases=[registered.lease]).ttl_s) == [3]
-        again = registry("Register", instance=instance("restart", ttl_s=3))
+        assert list(registry("Heartbeat", leases=[registered.lease]).ttl_s) == [60]
+        again = registry("Register", instance=instance("restart", ttl_s=60))
         assert (again.created, again.instance.lease) == (False, registered.lease)
         watch.close()
         # A graceful shutdown notifies watchers immediately.

@@ -11,7 +11,7 @@ from kvstore.client import Client
 from kvstore.pb import rpc_pb2
 from tests.support import commits
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, make_cluster
+from tests.support.servers import STABLE_LEADER, Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
@@ -20,15 +20,23 @@ RECENT = ("96ce8cac", "a012ac6f")
 
 
 @pytest.mark.parametrize(
-    "commit", [commits.FORMAT_1, *(pytest.param(each, marks=pytest.mark.slow) for each in RECENT)]
+    ("commit", "threads"),
+    [
+        (commits.FORMAT_1, 1),
+        pytest.param(commits.FORMAT_1, 4, marks=pytest.mark.nightly),
+        *(pytest.param(each, 4, marks=pytest.mark.slow) for each in RECENT),
+    ],
 )
-def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path, commit: str) -> None:
+def test_rolling_upgrade_and_downgrade_of_one_member(
+    tmp_path: Path, commit: str, threads: int
+) -> None:
     old = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
     # Frequent hash checks between the versions must not report corruption.
-    cluster = make_cluster(tmp_path, size=3, extra=["--compact-hash-check-time=300ms"])
+    flags = ("--compact-hash-check-time=300ms", *STABLE_LEADER)
+    cluster = make_cluster(tmp_path, size=3, extra=flags)
     for server in cluster.servers:
         server.variables = old
-    with cluster, Writers(cluster) as writers:
+    with cluster, Writers(cluster, threads) as writers:
         first, second, third = cluster.servers
         assert "build_id" not in first.log(), "only the current version logs this at startup"
 
@@ -64,10 +72,10 @@ def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path, commit: str
         restart(second, {})
         restart(third, {})
         restart(leader_of(cluster), {})
+        until(lambda: len(writers.acked) > 25 * threads, "enough writes")
         writers.stopping.set()
         for thread in writers.threads:
             thread.join()
-        assert len(writers.acked) > 100
         hashes = settled_hashes(cluster)
         assert len(set(hashes)) == 1, hashes
         with Rpc(first.endpoint) as rpc:

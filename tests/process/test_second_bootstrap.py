@@ -5,11 +5,15 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.support.command import kvstore
 from tests.support.servers import Cluster, make_cluster
-from tests.support.time_limits import within_s
+
+pytestmark = pytest.mark.process
 
 
+@pytest.mark.no_pauses("a bootstrapping member waits only about 1 s for its former peers")
 def test_member_exits_and_prints_the_replace_command(tmp_path: Path) -> None:
     first, second = make_cluster(tmp_path, size=2).servers
     first.cluster, second.state = f"{first.name}={first.peer_url}", "existing"
@@ -23,7 +27,7 @@ def test_member_exits_and_prints_the_replace_command(tmp_path: Path) -> None:
         for _ in range(2):
             first.log_path.unlink()
             first.start(wait=False)
-            assert first.wait(within_s(15)) != 0
+            assert first.wait() != 0
             assert "has run in this cluster before" in first.log()
             assert " member replace " in first.log()
             if second.running:

@@ -202,7 +202,9 @@ def test_no_secret_is_leaked(secured: SecuredServer) -> None:
     assert server.log_path in files
     assert "failed login from " in server.log()
     assert " as user 'root'" in server.log()
-    everything = b"".join([*secured.outputs, *(path.read_bytes() for path in files)])
+    # Most of a WAL segment is preallocated zeros.
+    contents = [path.read_bytes().replace(bytes(4096), b"\0") for path in files]
+    everything = b"".join([*secured.outputs, *contents])
     key = secured.keys.read_text().splitlines()[0]
     for word in (*words, key):
         raw = word.encode()

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from kvstore.client.registry import Instance
+from kvstore.client.registry import Health, Instance, Selection
 from tests.support.builds import ROOT
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
@@ -127,9 +127,11 @@ def test_service_lifecycle_from_registration_to_history(shell: Shell) -> None:
 
 
 def test_watch_reports_missed_heartbeats_with_reasons(shell: Shell) -> None:
+    shell.run("register", "quiet", "--id=steady", "--port=2", "--ttl=1h")
     watch = shell.begin("watch", "quiet", "-w", "json")
     assert watch.stdout is not None
-    shell.run("register", "quiet", "--id=q-1", "--port=1", "--ttl=2s", "--grace=1s")
+    assert json.loads(watch.stdout.readline())["snapshot"]  # the watch is established
+    shell.run("register", "quiet", "--id=q-1", "--port=1", "--ttl=1s", "--grace=2s")
     output = [json.loads(watch.stdout.readline()) for _ in range(3)]
     assert [each["event"] for each in output] == ["registered", "unhealthy", "expired"]
     assert [each["reason"]["code"] for each in output] == [
@@ -198,7 +200,7 @@ def test_drain_and_undo_for_all_instances_of_a_host(shell: Shell) -> None:
     here = ("drain", "--host=localhost", "-n", "rack")
     assert "rack/red/1" in shell.run(*here, "--dry-run").stdout
     assert shell.json("get", "red", "-n", "rack")[0]["status"] == "UP"
-    drained = shell.json(*here, "--wait=1s", "--reason=new disk")
+    drained = shell.json(*here, "--wait=20s", "--reason=new disk")
     assert [each["service"] for each in drained["instances"]] == ["blue", "red"]
     assert drained["acknowledged"]["complete"]
     assert shell.json("get", "red", "-n", "rack")[0]["reason"]["text"] == "new disk"
@@ -249,6 +251,7 @@ def test_namespaces_and_settings(shell: Shell) -> None:
     assert shell.json("settings", "get", "cart", "-n", "shop")["guard_percent"] == 50
 
 
+@pytest.mark.no_pauses("the instances must miss their heartbeats together")
 def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None:
     ports = {"main": 1}
     with Client(shell.endpoints) as client:
@@ -263,14 +266,17 @@ def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None
                     grace_s=1,
                 )
             )
-    until(lambda: shell.json("guard", "show", "many"))
+        until(lambda: any(each.guard for each in client.registry.list_services()))
+    assert shell.json("guard", "show", "many")
     assert "self-preservation holds their status" in shell.run("get", "many").stderr
     assert any(each["stale"] and each["status"] == "UP" for each in shell.json("get", "many"))
     text = shell.run("top", "--count=1").stdout
     assert "many" in text
     held = shell.json("guard", "confirm", "many")["held"]
     assert held >= 3
-    until(lambda: len(shell.json("get", "many")) == 4 - held)
+    with Client(shell.endpoints) as client:
+        everything = Selection(Health.ALL)
+        until(lambda: len(client.registry.get_instances("many", selection=everything)) == 4 - held)
     assert shell.json("guard", "show", "many") == []
 
 

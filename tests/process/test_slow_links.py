@@ -17,7 +17,12 @@ from tests.support.servers import Server
 from tests.support.time_limits import until
 from tests.support.traffic import metric
 
-pytestmark = pytest.mark.process
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.no_pauses(
+        "throughput and the absence of elections at the default timeout are the subject"
+    ),
+]
 
 LARGE_BYTES = 4_000_000
 FLAGS = ("--max-request-bytes=8000000",)
@@ -60,8 +65,11 @@ def test_lagging_member_receives_an_entry_that_takes_ten_seconds(tmp_path: Path)
         assert "lost the" not in late.log()
 
 
-def test_write_throughput_matches_the_link_that_the_quorum_needs(tmp_path: Path) -> None:
-    bytes_per_s, value, seconds = 1e6, bytes(200_000), 8
+@pytest.mark.parametrize("seconds", [3, pytest.param(8, marks=pytest.mark.nightly)])
+def test_write_throughput_matches_the_link_that_the_quorum_needs(
+    tmp_path: Path, seconds: int
+) -> None:
+    bytes_per_s, value = 1e6, bytes(200_000)
     with FaultCluster(tmp_path, size=3, seed=2) as field:
         leader, other, down = field.by_rank()
         down.kill()

@@ -31,8 +31,9 @@ def enable_authentication(rpc):
     return rpc.call("Auth", "Authenticate", login).token
 
 
+@pytest.mark.no_pauses("a staleness limit of 2 s is the subject")
 def test_a_learner_without_a_leader_rejects_users_until_it_is_current_again(tmp_path):
-    with make_cluster(tmp_path, size=1) as cluster:
+    with make_cluster(tmp_path, extra=["--bcrypt-cost=4"]) as cluster:
         leader = cluster.servers[0]
         (port,) = free_ports(1)
         flags = ("--learner-max-staleness=2s", f"--listen-zookeeper=127.0.0.1:{port}")

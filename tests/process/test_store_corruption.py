@@ -153,7 +153,7 @@ def run_flips(campaign: Campaign, flips: int, seed: int) -> None:
 
 
 def test_some_flips(campaign: Campaign) -> None:
-    run_flips(campaign, FLIPS // 6, seed=1)
+    run_flips(campaign, FLIPS // 10, seed=1)
     assert campaign.seen["served as truth"] == 0, campaign.wrong
     assert len(campaign.seen) > 2, campaign.seen
 

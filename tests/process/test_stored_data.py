@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import lzma
 import os
@@ -46,7 +47,8 @@ def test_stored_data_opens_and_accepts_writes(packed: Path, tmp_path: Path) -> N
     cluster = make_cluster(tmp_path)
     server = cluster.servers[0]
     server.data_dir.mkdir(mode=0o700)
-    with tarfile.open(packed) as archive:
+    # tarfile would decompress the 64 MB twice.
+    with tarfile.open(fileobj=io.BytesIO(lzma.decompress(packed.read_bytes()))) as archive:
         archive.extractall(server.data_dir)  # Python 3.11.2 has no `filter` argument
     assert check_data_dir(server.data_dir).clean
     expected = packed.with_name(packed.name.replace(".tar.xz", ".txt")).read_text()

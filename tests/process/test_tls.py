@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.servers import READY, Cluster, Server, make_cluster
+from tests.support.servers import READY, STABLE_LEADER, Cluster, Server, make_cluster
 from tests.support.time_limits import until
 from tests.unit.security.tls_harness import client_context
 
@@ -114,6 +114,7 @@ def members_by_tls(cluster: Cluster, own: dict[str, IssuedCertificate], ca: Path
             f"--peer-key-file={mine.key}",
             f"--peer-trusted-ca-file={ca}",
             "--peer-client-cert-auth",
+            *STABLE_LEADER,
         )
 
 

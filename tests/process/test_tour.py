@@ -115,6 +115,7 @@ def follow_getting_started(terminals: Terminals, client: Client, python: str) ->
     assert not page.rest()
 
 
+@pytest.mark.no_pauses("instances must miss their heartbeats together to trigger self-preservation")
 def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> None:
     """The registry's reference page continues the tutorial, so its commands run here too."""
     page, reference = Page(SERVICES), Page(REGISTRY)

@@ -13,14 +13,18 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, open_files, rss_mib
+from tests.support.event_loops import in_real_time
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
+from tests.support.traffic import watchers
 from tests.unit.frontends.grpc.client import create
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 OPTIONS = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
+FIXED_WINDOW = ("grpc.http2.bdp_probe", 0)
+"""Keeps the flow control window from growing to megabytes."""
 PUT = "/etcdserverpb.KV/Put"
 WATCH = "/etcdserverpb.Watch/Watch"
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
@@ -28,11 +32,7 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A server that stores 30 MB."""
     with make_cluster(tmp_path_factory.mktemp("transports")) as cluster:
-        with Rpc(cluster.servers[0].endpoint) as rpc:
-            for number in range(30):
-                rpc.put(f"big/{number:02}", bytes(1_000_000))
         yield cluster.servers[0]
         log = cluster.servers[0].log()
         assert "Traceback" not in log, log[log.index("Traceback") - 500 :][:3000]
@@ -47,28 +47,38 @@ def one_watch(over: threading.Event) -> Iterator[bytes]:
     over.wait(30)
 
 
-def test_stalled_and_abandoned_streams(server: Server) -> None:
+@pytest.mark.parametrize(
+    ("megabytes", "clients"), [(3, 4), pytest.param(30, 12, marks=pytest.mark.nightly)]
+)
+def test_stalled_and_abandoned_streams(server: Server, megabytes: int, clients: int) -> None:
     """Clients stop reading snapshots and watch replays, and then disconnect abruptly."""
+    with Rpc(server.endpoint) as rpc:
+        for number in range(megabytes):
+            rpc.put(f"big/{number:02}", bytes(1_000_000))
     files = open_files(server)
     leaving = threading.Event()
-    channels = [channel(server) for _ in range(12)]
+    options = [*OPTIONS, FIXED_WINDOW]
+    channels = [grpc.insecure_channel(server.endpoint, options=options) for _ in range(clients)]
     with Bystander(server.endpoint) as bystander:
-        for number, each in enumerate(channels):
-            if number % 2:
-                next(each.unary_stream(SNAPSHOT)(b""))
-            else:
-                next(each.stream_stream(WATCH)(one_watch(leaving)))
-        time.sleep(1)
+        streams = [each.unary_stream(SNAPSHOT)(b"") for each in channels[::2]]
+        streams += [each.stream_stream(WATCH)(one_watch(leaving)) for each in channels[1::2]]
+        for stream in streams:
+            next(stream)
+        bystander.wait_for_samples(15, timeout_s=within_s(10))
+        assert not any(stream.done() for stream in streams)
+        assert watchers(server.http) == clients // 2
         for each in channels:
             each.close()
         leaving.set()
-        time.sleep(0.3)
+        until(lambda: not watchers(server.http), "the watches are canceled")
     assert not bystander.failures
     assert bystander.worst_p99_s() < within_s(0.5)
-    until(lambda: open_files(server) <= files + 4, "the abandoned streams' files are closed")
+    until(lambda: open_files(server) <= files + clients // 3, "the streams' files are closed")
 
 
-def test_canceled_calls_do_not_leak_memory(server: Server) -> None:
+@pytest.mark.parametrize("rounds", [2, pytest.param(12, marks=pytest.mark.nightly)])
+@in_real_time("the member is a process")
+async def test_canceled_calls_do_not_leak_memory(server: Server, rounds: int) -> None:
     request = rpc_pb2.PutRequest(key=b"c", value=bytes(1000)).SerializeToString()
 
     async def play(rounds: int) -> None:
@@ -85,34 +95,32 @@ def test_canceled_calls_do_not_leak_memory(server: Server) -> None:
         async with grpc.aio.insecure_channel(server.endpoint, options=OPTIONS) as connection:
             await connection.unary_unary(PUT)(request, wait_for_ready=True)
 
-    asyncio.run(play(3))
+    await play(1 + rounds // 6)
     before = rss_mib(server)
-    asyncio.run(play(12))
+    await play(rounds)
     with Rpc(server.endpoint) as rpc:
         rpc.put("c", "after")
-    assert rss_mib(server) < before + 60
+    assert rss_mib(server) < before + 5 * rounds
 
 
 @pytest.mark.nightly
-def test_flood_of_large_writes_is_rejected_beyond_the_limit(server: Server) -> None:
+@in_real_time("the member is a process")
+async def test_flood_of_large_writes_is_rejected_beyond_the_limit(server: Server) -> None:
     """280 MB of concurrent puts: some succeed, the rest are rejected, and memory stays bounded."""
     request = rpc_pb2.PutRequest(key=b"flood", value=bytes(1_400_000)).SerializeToString()
     outcomes: Counter[str] = Counter()
 
-    async def play() -> None:
-        async with grpc.aio.insecure_channel(server.endpoint, options=OPTIONS) as connection:
-            put = connection.unary_unary(PUT)
+    async with grpc.aio.insecure_channel(server.endpoint, options=OPTIONS) as connection:
+        put = connection.unary_unary(PUT)
 
-            async def one() -> None:
-                try:
-                    await put(request, timeout=30)
-                    outcomes["ok"] += 1
-                except grpc.RpcError as error:
-                    outcomes[error.details() or ""] += 1
+        async def one() -> None:
+            try:
+                await put(request, timeout=30)
+                outcomes["ok"] += 1
+            except grpc.RpcError as error:
+                outcomes[error.details() or ""] += 1
 
-            await asyncio.gather(*(one() for _ in range(200)))
-
-    asyncio.run(play())
+        await asyncio.gather(*(one() for _ in range(200)))
     print(outcomes, f"{rss_mib(server):.0f} MiB")
     assert outcomes["ok"] > 10
     assert set(outcomes) <= {"ok", "etcdserver: too many requests"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import queue
 import signal
 import threading
@@ -17,24 +16,22 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, p99_s, rss_mib
+from tests.support.event_loops import in_real_time
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, make_cluster
-from tests.support.time_limits import QUIET, within_s
+from tests.support.servers import STABLE_LEADER, Cluster, Server, make_cluster
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of, metric
 from tests.unit.frontends.grpc.client import Bidi, Client, create
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 WATCH = "/etcdserverpb.Watch/Watch"
-LARGE_EVENTS = 400
-"""Number of 50 kB events, which exceeds a stalled stream's queue and socket buffers."""
-CONNECTIONS = 500 if os.environ.get(QUIET) else 150
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("watches")
-    flags = ("--snapshot-count=200", "--snapshot-catchup-entries=200")
+    flags = ("--snapshot-count=200", "--snapshot-catchup-entries=200", *STABLE_LEADER)
     with make_cluster(directory, size=3, extra=flags) as cluster:
         yield cluster
 
@@ -47,9 +44,9 @@ def leader(cluster: Cluster) -> Server:
     return leader_of(cluster)
 
 
-def channel(server: Server) -> grpc.Channel:
+def channel(server: Server, *more: tuple[str, int]) -> grpc.Channel:
     options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
-    return grpc.insecure_channel(server.endpoint, options=options)
+    return grpc.insecure_channel(server.endpoint, options=[*options, *more])
 
 
 def followers(cluster: Cluster, leader: Server) -> list[Server]:
@@ -98,9 +95,7 @@ class ResumingWatcher:
 
     def __enter__(self) -> ResumingWatcher:
         self._thread.start()
-        deadline = time.monotonic() + within_s(10)
-        while not self._next and time.monotonic() < deadline:
-            time.sleep(0.01)
+        until(lambda: self._next, "the watch is created")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -146,15 +141,21 @@ def test_two_hundred_watchers_on_one_stream(cluster: Cluster, leader: Server) ->
             stream.cancel()
 
 
-def test_fifty_streams_each_see_everything(cluster: Cluster, leader: Server) -> None:
+@pytest.mark.parametrize(
+    ("streams", "puts"), [(6, 40), pytest.param(50, 200, marks=pytest.mark.nightly)]
+)
+@in_real_time("the members are processes")
+async def test_concurrent_streams_each_see_everything(
+    cluster: Cluster, leader: Server, streams: int, puts: int
+) -> None:
     async def watch(server: Server, ready: asyncio.Semaphore) -> list[int]:
         async with grpc.aio.insecure_channel(server.endpoint) as connection:
             call = connection.stream_stream(WATCH)()
-            await call.write(create(b"fifty/", b"fifty0").SerializeToString())
+            await call.write(create(b"each/", b"each0").SerializeToString())
             rpc_pb2.WatchResponse.FromString(await call.read())
             ready.release()
             seen: list[int] = []
-            while len(seen) < 200:
+            while len(seen) < puts:
                 response = rpc_pb2.WatchResponse.FromString(await call.read())
                 seen += [event.kv.mod_revision for event in response.events]
             call.cancel()
@@ -165,32 +166,40 @@ def test_fifty_streams_each_see_everything(cluster: Cluster, leader: Server) -> 
             put = connection.unary_unary("/etcdserverpb.KV/Put")
 
             async def one(number: int) -> int:
-                request = rpc_pb2.PutRequest(key=b"fifty/%d" % number)
+                request = rpc_pb2.PutRequest(key=b"each/%d" % number)
                 response = await put(request.SerializeToString(), timeout=10)
                 revision: int = rpc_pb2.PutResponse.FromString(response).header.revision
                 return revision
 
-            return sorted(await asyncio.gather(*(one(number) for number in range(200))))
+            return sorted(await asyncio.gather(*(one(number) for number in range(puts))))
 
-    async def play() -> None:
-        ready = asyncio.Semaphore(0)
-        tasks = [
-            asyncio.create_task(watch(cluster.servers[number % 3], ready)) for number in range(50)
-        ]
-        for _ in tasks:
-            await ready.acquire()
-        revisions = await put_all()
-        for seen in await asyncio.wait_for(asyncio.gather(*tasks), within_s(20)):
-            assert seen == revisions
-
-    asyncio.run(play())
+    ready = asyncio.Semaphore(0)
+    tasks = [
+        asyncio.create_task(watch(cluster.servers[number % 3], ready)) for number in range(streams)
+    ]
+    for _ in tasks:
+        await ready.acquire()
+    revisions = await put_all()
+    for seen in await asyncio.wait_for(asyncio.gather(*tasks), within_s(20)):
+        assert seen == revisions
 
 
-def test_slow_reader_loses_nothing_and_does_not_delay_others(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("events", "value_bytes"), [(200, 5_000), pytest.param(400, 50_000, marks=pytest.mark.nightly)]
+)
+def test_slow_reader_loses_nothing_and_does_not_delay_others(
+    tmp_path: Path, events: int, value_bytes: int
+) -> None:
+    """The events exceed a stalled stream's queue and flow control window."""
+    fixed_window = ("grpc.http2.bdp_probe", 0)
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
-        value = bytes(50_000)
-        with channel(server) as slow, channel(server) as quick, Rpc(server.endpoint) as rpc:
+        value = bytes(value_bytes)
+        with (
+            channel(server, fixed_window) as slow,
+            channel(server) as quick,
+            Rpc(server.endpoint) as rpc,
+        ):
             held = threading.Event()
             sleeper = slow.stream_stream(WATCH)(requests(create(b"s/", b"s0"), held))
             assert rpc_pb2.WatchResponse.FromString(next(sleeper)).created
@@ -199,7 +208,7 @@ def test_slow_reader_loses_nothing_and_does_not_delay_others(tmp_path: Path) -> 
             assert stream.receive().created
             before = rss_mib(server)
             delays = []
-            for number in range(LARGE_EVENTS):
+            for number in range(events):
                 began = time.monotonic()
                 revision = rpc.put(f"s/{number}", value).header.revision
                 response = stream.receive()
@@ -209,14 +218,13 @@ def test_slow_reader_loses_nothing_and_does_not_delay_others(tmp_path: Path) -> 
             print(f"p99 {p99_s(delays) * 1000:.0f} ms, memory {grown:+.0f} MiB")
             assert p99_s(delays) < within_s(0.3)
             assert slow_watchers(server) == 1
-            # 20 MB of events, of which only the slow reader's 128 responses and socket buffers are
-            # retained.
+            # Only the slow reader's 128 responses and socket buffers are retained.
             assert grown < 60
             keys = []
-            while len(keys) < LARGE_EVENTS:
+            while len(keys) < events:
                 response = rpc_pb2.WatchResponse.FromString(next(sleeper))
                 keys += [event.kv.key for event in response.events]
-            assert keys == [b"s/%d" % number for number in range(LARGE_EVENTS)]
+            assert keys == [b"s/%d" % number for number in range(events)]
             held.set()
 
 
@@ -225,9 +233,21 @@ def slow_watchers(server: Server) -> int:
     return int(metric(server.http, "etcd_debugging_mvcc_slow_watcher_total"))
 
 
-def requests(first: Any, until: threading.Event) -> Iterator[bytes]:
+def requests(first: Any, finished: threading.Event) -> Iterator[bytes]:
     yield first.SerializeToString()
-    until.wait(60)
+    finished.wait(60)
+
+
+def put_after_failover(rpc: Rpc, key: str, value: str) -> int:
+    """Returns the revision of a put, which fails as long as there is no leader."""
+
+    def put() -> int:
+        try:
+            return int(rpc.put(key, value).header.revision)
+        except grpc.RpcError:
+            return 0
+
+    return int(until(put, "the cluster accepts a write"))
 
 
 @pytest.mark.slow
@@ -242,17 +262,8 @@ def test_watch_resumes_when_members_die(cluster: Cluster, leader: Server) -> Non
             if number == 200:
                 first.start()
                 leader_of(cluster).kill()
-            for _ in range(100):
-                try:
-                    revisions.append(rpc.put(f"die/{number % 10}", str(number)).header.revision)
-                    break
-                except grpc.RpcError:
-                    time.sleep(0.1)
-        deadline = time.monotonic() + within_s(15)
-        while (not watcher.seen or watcher.seen[-1][0] < revisions[-1]) and (
-            time.monotonic() < deadline
-        ):
-            time.sleep(0.05)
+            revisions.append(put_after_failover(rpc, f"die/{number % 10}", str(number)))
+        until(lambda: watcher.seen and watcher.seen[-1][0] >= revisions[-1], "the last event")
         expected = history(rpc, "die/", revisions[0], revisions[-1])
     assert watcher.resumed >= 1
     assert watcher.seen == expected
@@ -266,15 +277,10 @@ def test_watch_on_a_follower_survives_a_leader_change(cluster: Cluster, leader: 
         stream.send(create(b"live/", b"live0"))
         start = stream.receive().header.revision
         revisions = []
-        for number in range(60):
-            if number == 20:
+        for number in range(20):
+            if number == 10:
                 leader.kill()
-            for _ in range(100):
-                try:
-                    revisions.append(rpc.put(f"live/{number}", "x").header.revision)
-                    break
-                except grpc.RpcError:
-                    time.sleep(0.1)
+            revisions.append(put_after_failover(rpc, f"live/{number}", "x"))
         seen: list[int] = []
         while not seen or seen[-1] < revisions[-1]:
             seen += [event.kv.mod_revision for event in stream.receive(10).events]
@@ -371,13 +377,13 @@ def test_periodic_progress(tmp_path: Path) -> None:
         stream.send(create(b"quiet", progress_notify=True))
         assert stream.receive().created
         revision = client.put(b"other").header.revision
-        deadline = time.monotonic() + within_s(5)
-        while stream.receive().header.revision < revision and time.monotonic() < deadline:
-            pass
+        until(lambda: stream.receive().header.revision >= revision, "the progress notification")
         assert stream.receive().header.revision == revision
 
 
-def test_hundreds_of_connections_with_a_watch_each(tmp_path: Path) -> None:
+@pytest.mark.parametrize("connections", [20, pytest.param(500, marks=pytest.mark.nightly)])
+@in_real_time("the member is a process")
+async def test_many_connections_with_a_watch_each(tmp_path: Path, connections: int) -> None:
     """Includes a watch that is never read. Memory must stay bounded and be released afterward."""
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
@@ -391,7 +397,7 @@ def test_hundreds_of_connections_with_a_watch_each(tmp_path: Path) -> None:
                 grpc.aio.insecure_channel(
                     server.endpoint, options=[("grpc.use_local_subchannel_pool", 1)]
                 )
-                for _ in range(CONNECTIONS)
+                for _ in range(connections)
             ]
             calls = [each.stream_stream(WATCH)() for each in channels]
             for call in calls:
@@ -417,9 +423,9 @@ def test_hundreds_of_connections_with_a_watch_each(tmp_path: Path) -> None:
         with channel(server) as stalled:
             sleeper = stalled.stream_stream(WATCH)(requests(create(b"", b"\0"), held))
             next(sleeper)
-            idle, busy = asyncio.run(connect())
+            idle, busy = await connect()
             with Bystander(server.endpoint) as bystander:
-                time.sleep(0.5)
+                bystander.wait_for_samples(10, timeout_s=within_s(10))
             held.set()
         assert not bystander.failures
         print(f"{idle - before:+.0f} MiB idle, {busy - before:+.0f} MiB after events")

@@ -256,6 +256,7 @@ def test_credentials_may_arrive_in_any_order(secured: Member) -> None:
 
 @pytest.mark.parametrize("login", ["token", "password", "other-token"])
 @pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.no_pauses("both credentials must arrive within 0.5 s to count as one login")
 def test_acl_identity_is_no_failed_login(secured: Member, login: str, order: int) -> None:
     """The identity has the name of a kvstore user, as it may after a migration."""
     name = f"{login}{order}"

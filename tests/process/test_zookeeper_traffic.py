@@ -7,6 +7,7 @@ instances are replaced, sessions end, the leader is killed, and another team cla
 from __future__ import annotations
 
 import json
+import os
 import random
 import threading
 from collections import Counter
@@ -24,8 +25,9 @@ from kvstore.client import Client, KvError, users
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import instance_key
 from tests.support.discovery_nodes import curator
+from tests.support.servers import STABLE_LEADER
 from tests.support.third_party import leader_of
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import QUIET, until, within_s
 from tests.support.zookeeper_apps import kazoo, zookeeper_cluster
 
 pytestmark = pytest.mark.process
@@ -33,6 +35,8 @@ pytestmark = pytest.mark.process
 DIRECTORY = "/services/web.prod"
 OTHER_TEAM = "10.0.0.66"
 CLIENTS = 2
+PAUSE_S = 0.005 if os.environ.get(QUIET) else 0.02
+"""The delay between a client's requests."""
 
 
 def web(number: int) -> Instance:
@@ -55,7 +59,7 @@ class Traffic:
     def consume(self, number: int) -> None:
         with self.connect() as client:
             client.ChildrenWatch(DIRECTORY, partial(self.lists.__setitem__, number))
-            while not self.stopping.wait(0.005):
+            while not self.stopping.wait(PAUSE_S):
                 serving = self.serving
                 address = None
                 for name in random.sample(names := self.lists[number], len(names)):
@@ -77,6 +81,7 @@ class Traffic:
                     lock.release()
                     client.retry(lock.acquire)
                     self.outcomes.append(self._update(client))
+                    self.stopping.wait(PAUSE_S)
                 holder = client.retry(client.exists, f"/lock/{lock.node}").ephemeralOwner
                 retried(partial(expire, root, holder))
 
@@ -128,9 +133,12 @@ def secure(root: Client) -> None:
         root.call(change)
 
 
-def test_no_request_fails_or_is_misplaced(tmp_path: Path) -> None:
+@pytest.mark.parametrize("replacements", [2, pytest.param(4, marks=pytest.mark.nightly)])
+def test_no_request_fails_or_is_misplaced(tmp_path: Path, replacements: int) -> None:
     with ExitStack() as stack:
-        members = stack.enter_context(zookeeper_cluster(tmp_path, "--zookeeper-user=apps"))
+        members = stack.enter_context(
+            zookeeper_cluster(tmp_path, "--zookeeper-user=apps", *STABLE_LEADER)
+        )
         with Client(members.cluster.endpoints) as anonymous:
             anonymous.registry.create_namespace("prod")
             anonymous.call(users.user_add("root", None))
@@ -178,7 +186,7 @@ def test_no_request_fails_or_is_misplaced(tmp_path: Path) -> None:
         loops = [pool.submit(traffic.consume, number) for number in range(CLIENTS)]
         loops += [pool.submit(traffic.work, root) for _ in range(CLIENTS)]
         loops.append(pool.submit(traffic.intrude))
-        for number in range(3, 7):
+        for number in range(3, 3 + replacements):
             await_requests()
             if number == 4:
                 (leader := leader_of(members.cluster)).kill()

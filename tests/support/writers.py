@@ -11,11 +11,10 @@ from contextlib import contextmanager
 from kvstore.client import Client
 from kvstore.client.errors import KvError
 from tests.support.servers import Cluster
-from tests.support.time_limits import QUIET
+from tests.support.time_limits import QUIET, until
 
 __all__ = ("ELECTION_S", "Writers")
 
-WRITERS = 12
 PAUSE_S = 0.04 if os.environ.get(QUIET) else 0.1
 ELECTION_S = 5
 """Election timeout of the clusters under test. It is long, so that a write that waited for an
@@ -25,26 +24,32 @@ election stands out and heartbeats survive a busy host."""
 class Writers:
     """Clients that write one new key after another."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, count: int) -> None:
         self.failures: list[str] = []
         self.seconds: dict[str, float] = {}
         """Write latency by key."""
         self._endpoints = cluster.endpoints
+        self._count = count
         self._over = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        threads = [threading.Thread(target=self._write, args=(n,)) for n in range(WRITERS)]
+        threads = [threading.Thread(target=self._write, args=(n,)) for n in range(self._count)]
         for thread in threads:
             thread.start()
         try:
-            time.sleep(0.5)
+            self.wait_for_writes()
             yield
-            time.sleep(0.5)
+            self.wait_for_writes()
         finally:
             self._over.set()
             for thread in threads:
                 thread.join()
+
+    def wait_for_writes(self) -> None:
+        """Waits for two more writes per client, on average."""
+        goal = len(self.seconds) + 2 * self._count
+        until(lambda: len(self.seconds) >= goal or self.failures, "more writes")
 
     def _write(self, writer: int) -> None:
         with Client(self._endpoints, timeout=10) as client:
