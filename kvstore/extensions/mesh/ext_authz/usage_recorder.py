@@ -83,7 +83,16 @@ class UsageRecorder:
         The write is shielded from cancellation, because an interrupted write has an unknown outcome
         and would be counted twice.
         """
-        await asyncio.shield(self._write_all())
+        if (error := await asyncio.shield(self._try_write())) is not None:
+            raise error
+
+    async def _try_write(self) -> EtcdError | None:
+        """Returns the error, which asyncio would log as unhandled if the caller was canceled."""
+        try:
+            await self._write_all()
+        except EtcdError as error:
+            return error
+        return None
 
     async def _write_all(self) -> None:
         async with self._lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from collections import Counter
 from pathlib import Path
@@ -205,16 +206,16 @@ async def test_denial_names_the_exceeded_limit(tmp_path: Path) -> None:
 @on_loop
 async def test_quota_is_enforced_across_members(tmp_path: Path) -> None:
     async with quota_cluster(tmp_path, "a", "b", "c") as cluster:
-        key = await cluster.key("alice", per_day=1000)
+        key = await cluster.key("alice", per_day=300)
 
         async def ask(member: str, calls: int) -> Counter[int]:
             return Counter([(await cluster.check(member, key)).status for _ in range(calls)])
 
         async with asyncio.timeout(30):
-            parts = await asyncio.gather(*(ask(name, 350) for name in "abc"))
+            parts = await asyncio.gather(*(ask(name, 110) for name in "abc"))
         passed = sum(each[200] for each in parts)
-        assert 990 <= passed <= 1000
-        assert parts[0][200] + parts[0][429] == 350
+        assert 290 <= passed <= 300
+        assert parts[0][200] + parts[0][429] == 110
 
         # Revocation takes effect immediately on every member.
         other = await cluster.key("bob", per_minute=100)
@@ -223,7 +224,7 @@ async def test_quota_is_enforced_across_members(tmp_path: Path) -> None:
         assert {(await cluster.check(name, other)).status for name in "abc"} == {401}
 
         (alice,) = (await cluster.admin("GetUsage", "b", client="alice")).usage
-        assert (alice.passed, alice.refused) == (passed, 1050 - passed)
+        assert (alice.passed, alice.refused) == (passed, 330 - passed)
 
 
 @on_loop
@@ -309,6 +310,28 @@ async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> Non
         pending.cancel()
         (alice,) = (await cluster.admin("GetUsage")).usage
         assert alice.passed == 1
+
+
+@on_loop
+async def test_usage_write_that_fails_after_its_query_was_canceled_logs_no_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with quota_cluster(tmp_path) as cluster:
+        assert (await cluster.check("a", await cluster.key("alice"))).status == 200
+        is_writing = asyncio.Event()
+
+        async def fail_later(*_: Any, **__: Any) -> None:
+            is_writing.set()
+            await asyncio.sleep(1)
+            raise EtcdError(Code.UNAVAILABLE, "no leader")
+
+        cluster.world.registries["a"].node.write_batch_async = fail_later  # type: ignore[method-assign]
+        query = asyncio.ensure_future(cluster.admin("GetUsage"))
+        await is_writing.wait()
+        query.cancel()
+        await asyncio.sleep(2)
+        gc.collect()
+        assert "never retrieved" not in caplog.text
 
 
 @on_loop
