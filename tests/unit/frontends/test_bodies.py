@@ -23,6 +23,7 @@ from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, read_bo
 from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.http.websocket_limits import WebSocketLimiter
+from tests.support.event_loops import run_simulated
 
 MAX_BYTES = 2 * 1024 * 1024
 
@@ -63,7 +64,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
         await server.stop()
         assert REQUEST_BUDGET.bytes == 0
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 def test_compressed_bodies_are_decompressed_up_to_the_limit() -> None:
@@ -80,7 +81,7 @@ def test_compressed_bodies_are_decompressed_up_to_the_limit() -> None:
         assert "truncated or corrupt" in (await post(gzip.compress(text)[:-20], "gzip"))[1]
         assert "truncated or corrupt" in (await post(text, "gzip"))[1]
         assert "Content-Encoding br" in (await post(text, "br"))[1]
-        status, message = await post(gzip.compress(bytes(100 * MAX_BYTES)), "gzip")
+        status, message = await post(gzip.compress(bytes(5 * MAX_BYTES)), "gzip")
         assert status == 400
         assert int(message.split()[0]) <= MAX_BYTES + 256 * 1024, "the rest is not decompressed"
 
@@ -161,7 +162,7 @@ def test_frames_are_tracked_under_any_fragmentation(step: int) -> None:
         limiter.feed_eof()
         assert REQUEST_BUDGET.bytes == before
 
-    asyncio.run(test())
+    run_simulated(test())
 
 
 def test_large_bodies_are_parsed_in_a_thread_with_a_value_limit() -> None:
@@ -185,4 +186,4 @@ def test_large_bodies_are_parsed_in_a_thread_with_a_value_limit() -> None:
         assert len(await parse_body(objects, read, releases_gil=True)) == 40_000
         assert REQUEST_BUDGET.bytes == 0
 
-    asyncio.run(test())
+    run_simulated(test())

@@ -323,7 +323,7 @@ async def compare(member: Member, target: Any, token: str) -> None:
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("seed", "rounds"),
-    [(0, 2), *(pytest.param(n, 12, marks=pytest.mark.slow) for n in range(1, 9))],
+    [(0, 1), *(pytest.param(n, 12, marks=pytest.mark.slow) for n in range(1, 9))],
 )
 async def test_cached_responses_equal_uncached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rounds: int

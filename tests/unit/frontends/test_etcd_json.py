@@ -6,7 +6,6 @@ import asyncio
 import base64
 import json
 import socket
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -28,7 +27,8 @@ from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import kv_pb2, rpc_pb2
 from tests.support import token_kinds
 from tests.support.apis import build_api
-from tests.support.time_limits import within_s
+from tests.support.event_loops import run_simulated
+from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
 
 PAGE = "http://app.example:8080"
@@ -209,10 +209,10 @@ Test = Callable[[Service], Awaitable[None]]
 
 def served(test: Test, **options: Any) -> None:
     async def run() -> None:
-        async with service(**options) as made, asyncio.timeout(within_s(5)):
+        async with service(**options) as made, asyncio.timeout(50):
             await test(made)
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 def test_every_method_of_etcd_has_a_path() -> None:
@@ -340,8 +340,7 @@ def test_watch_streams_lines_until_client_disconnects() -> None:
             assert (event["type"], event["prev_kv"]["value"]) == ("DELETE", b64("1"))
             assert api.node.watches.watchers == 1
             response.close()
-        while not method.handled[Code.CANCELLED]:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until_async(lambda: method.handled[Code.CANCELLED])
         assert api.node.watches.watchers == 0
 
     served(test)
@@ -425,10 +424,11 @@ def test_bodies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) ->
         status, response = await api.call_raw("kv/put", b" " * 1_300_000)
         assert (status, response["code"]) == (429, 8)
         monkeypatch.setattr(request_budget, "READ_TIMEOUT_S", 0.05)
-        began = time.monotonic()
+        clock = asyncio.get_running_loop().time
+        began = clock()
         async with api.session.post(api.url + "/v3/kv/put", data=drip()) as slow:
             assert slow.status == 504
-        assert time.monotonic() - began < within_s(2)
+        assert clock() - began < 2
 
     served(test)
 

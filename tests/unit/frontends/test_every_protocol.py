@@ -238,7 +238,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
             await eureka_server.stop()
 
 
-@pytest.mark.parametrize("changes", [60, pytest.param(200, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("changes", [25, pytest.param(200, marks=pytest.mark.nightly)])
 @on_loop
 async def test_all_protocols_agree_after_every_change(changes: int, tmp_path: Path) -> None:
     rng = random.Random(20)

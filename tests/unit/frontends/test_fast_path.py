@@ -226,6 +226,7 @@ async def test_a_sweep_yields_to_the_event_loop(monkeypatch: pytest.MonkeyPatch)
     for number in range(30_000):
         replay: Any = SimpleNamespace(size=1, used=False)
         cache.put((b"%d" % number, False, None), replay)
+    asyncio.get_running_loop().count_real_time()  # the loop below is never idle
     sizes = set()
     while cache.size:
         sizes.add(cache.size)
@@ -244,7 +245,8 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
             now = asyncio.get_running_loop().time()
             busy.feed(VALUE)
             assert busy.closed or busy.protocol.get_protocol()._idle_since >= now
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.01)
+        assert not busy.closed
         assert not any(sock.closed for sock in blocked)
         site.change()
         await until_async(lambda: all(sock.closed for sock in (busy, *blocked)))

@@ -120,9 +120,9 @@ def test_clients_share_one_copy_of_a_body(run: Run, target: str) -> None:
     async def test() -> None:
         async with serving() as connect:
             assert await failures([connect(get(target)) for _ in range(2)]) == 0
-            clients = [connect(get(target)) for _ in range(12)]
-            await until_async(lambda: len(RESPONSE_BUDGET.blocked) == 12)
-            assert len(BODY) <= RESPONSE_BUDGET.bytes <= len(BODY) + 12 * flow_control.CHUNK_BYTES
+            clients = [connect(get(target)) for _ in range(5)]  # copies would exceed LIMIT
+            await until_async(lambda: len(RESPONSE_BUDGET.blocked) == 5)
+            assert len(BODY) <= RESPONSE_BUDGET.bytes <= len(BODY) + 5 * flow_control.CHUNK_BYTES
             assert await failures(clients) == 0
 
     run(test())
@@ -145,6 +145,7 @@ def test_pipelined_responses_stay_in_order_and_precede_the_close(run: Run) -> No
     run(test())
 
 
+@pytest.mark.no_pauses("a reader that stops is indistinguishable from a stalled client")
 def test_a_flood_of_clients_that_do_not_read_fails_no_reader(run: Run) -> None:
     async def test() -> None:
         async with serving() as connect:

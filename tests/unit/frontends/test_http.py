@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,6 +27,7 @@ from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import AuthState
+from tests.support.event_loops import run_simulated
 
 NOSPACE, CORRUPT = rpc_pb2.AlarmType.NOSPACE, rpc_pb2.AlarmType.CORRUPT
 
@@ -157,7 +157,7 @@ def serve(
             await test(fetch, metrics)
         await server.stop()
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 def get(node: FakeNode, path: str, **request: Any) -> tuple[int, str, Any]:

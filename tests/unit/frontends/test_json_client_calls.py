@@ -19,6 +19,7 @@ import pytest
 
 from kvstore.client.keys import prefix_end
 from kvstore.store.statemachine import CommandKind
+from tests.support.event_loops import run_simulated
 from tests.support.time_limits import within_s
 from tests.unit.frontends.test_etcd_json import Service, b64, service
 
@@ -288,4 +289,4 @@ def test_client_gets_expected_responses(name: str) -> None:
         async with target() as api, asyncio.timeout(within_s(10)):
             await CLIENTS[name](api)
 
-    asyncio.run(run())
+    (asyncio.run if EXTERNAL else run_simulated)(run())

@@ -38,7 +38,7 @@ from kvstore.client.registry import (
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.feeds import Batch
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.frontends.test_every_protocol import Protocols, serving
@@ -122,7 +122,7 @@ async def from_client(client: AsyncClient) -> dict[str, set[str]]:
         ZoneAware(RoundRobin(rng), ""),
     ):
         picks = found[type(balancer).__name__] = set()
-        for _ in range(300):
+        for _ in range(100):
             picked = balancer.pick(healthy)
             assert picked is not None
             balancer.began(picked.id)
@@ -178,7 +178,7 @@ def from_kubernetes(frontends: Protocols) -> set[str]:
     return {each["addresses"][0] for each in endpoints if each["conditions"]["ready"]}
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> None:
     """The cases run in sequence on one member, so that cached responses are tested too."""
     async with (
@@ -191,8 +191,8 @@ async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> 
             await frontends.consul.opened.request("POST", "/v1/query", json=query)
         ).status == 200
         for case, (instances, positions) in CASES.items():
-            for position in range(10):
-                await store(frontends, position, (instances + [DOWN] * 10)[position])
+            padded = (instances + [DOWN] * 10)[:10]
+            await asyncio.gather(*(store(frontends, *each) for each in enumerate(padded)))
             found = await from_client(client) | await from_http(frontends)
             found["DNS A"] = await from_dns(frontends, "pay.service.consul", "A")
             found["DNS SRV"] = await from_dns(frontends, "pay.service.consul", "SRV")

@@ -29,9 +29,9 @@ from tests.unit.extensions.consul.test_acl import saved, secured
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
 
-STALL_S = 25
-"""Longer than the request timeout, and than the 20 s of the shortest Consul session."""
+TTL_S = 2
 SESSION_S = 20
+"""The lifetime of the shortest Consul session."""
 LEASE = 7
 DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 
@@ -78,10 +78,10 @@ async def repeat(renew):
     while True:
         with contextlib.suppress(EtcdError):
             await renew()
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.6)  # a third of the shortest TTL
 
 
-async def stall(stalled, leader, renewals, seconds=STALL_S):
+async def stall(stalled, leader, renewals, seconds):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
     core = stalled.runtime.core
     core.pause()
@@ -229,6 +229,15 @@ every_api = pytest.mark.parametrize(
 )
 
 
+def longest_ttl_s(prepare):
+    return SESSION_S if prepare is consul_renewals else TTL_S
+
+
+def long_stall_s(node, prepare):
+    """Returns a duration that exceeds every TTL, and the request timeout plus the usual TTL."""
+    return max(longest_ttl_s(prepare), node.request_timeout_s + TTL_S) + 2
+
+
 def unexpired(registry):
     """Returns the leases that have not expired or missed a heartbeat, and have a short TTL."""
     leases = registry.node.machine.leases
@@ -244,12 +253,19 @@ def is_expired(entry):
     return entry is None or entry.instance.silent or entry.instance.stale
 
 
-@pytest.mark.parametrize("authenticated", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.parametrize(
+    ("authenticated", "members"),
+    [
+        (True, "ab"),
+        pytest.param(True, "abc", marks=pytest.mark.nightly),
+        pytest.param(False, "abc", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @every_api
 @on_loop
-async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated):
-    async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
+async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated, members):
+    async with http_frontends(tmp_path, make_app, *members) as opened:
         leader = await opened.world.leader()
         stalled = (await getattr(opened.world, role)()).node
         token = ""
@@ -263,7 +279,7 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated)
         leases = unexpired(leader)
         changes = Observer(leader, None)
 
-        await stall(stalled, leader.node, renewals)
+        await stall(stalled, leader.node, renewals, long_stall_s(stalled, prepare))
 
         assert [delta.name.id for _, delta in changes.deltas if is_expired(delta.after)] == []
         assert unexpired(leader) == leases
@@ -271,7 +287,7 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated)
 
 @on_loop
 async def test_nothing_of_an_acl_token_expires(tmp_path):
-    async with secured(tmp_path, "a", "b", "c") as root:
+    async with secured(tmp_path, "a", "b") as root:
         leader, stalled = (
             await root.opened.world.leader(),
             (await root.opened.world.follower()).node,
@@ -281,7 +297,8 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
         renewals = [partial(each, client) for each in await consul_renewals(client)]
         await leader.catalog.catch_up()
         leases = unexpired(leader)
-        await stall(stalled, leader.node, renewals)
+        await stall(stalled, leader.node, renewals, long_stall_s(stalled, consul_renewals))
+
         assert unexpired(leader) == leases
 
 
@@ -290,7 +307,7 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
 @on_loop
 async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sender):
     """The owner dies during one more heartbeat, or another user keeps sending its heartbeats."""
-    async with http_frontends(tmp_path, make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, make_app, "a", "b") as opened:
         leader, stalled = await opened.world.leader(), (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")
@@ -309,7 +326,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sen
                 await asyncio.wait_for(renew(owner), 1)
             await asyncio.Future()
 
-        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + SESSION_S + 2
+        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + longest_ttl_s(prepare) + 2
         senders = [partial(send, each) for each in renewals]
         stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 1))
         await asyncio.sleep(last_s)
@@ -320,7 +337,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sen
 
 @on_loop
 async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
-    async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, make_native_app, "a", "b") as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
         client = Client(opened, follower.node.config.name, "")
         instance = {"name": {"service": "web", "id": "new"}, "address": "10.0.0.1:80", "ttl_s": 2}
@@ -335,7 +352,7 @@ async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
 @pytest.mark.parametrize("is_new", [True, False])
 @on_loop
 async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
-    async with http_frontends(tmp_path, make_native_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, make_native_app, "a", "b") as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
         client = Client(opened, follower.node.config.name, "")
 
@@ -400,7 +417,7 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
 
 @on_loop
 async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_path):
-    async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, consul.make_app, "a", "b") as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")
@@ -417,7 +434,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
 @on_loop
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
-    async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, consul.make_app, "a", "b") as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")

@@ -276,6 +276,7 @@ def test_full_disk_loses_only_what_the_gap_reports(
     assert gap["dropped"] == dropped == 100 - len(events) > 0
 
 
+@pytest.mark.no_pauses("all denials must fall into one second")
 @pytest.mark.parametrize("result", ["denied", "failed"])
 def test_flood_of_denials_does_not_displace_changes(tmp_path: Path, result: str) -> None:
     async def run() -> None:

@@ -201,6 +201,7 @@ def test_an_unreachable_server_is_an_error() -> None:
         open_destination("s3://backups", s3_endpoint=endpoint).backups()
 
 
+@pytest.mark.no_pauses("shortens the read timeout to one second")
 def test_a_server_that_freezes_during_an_upload_times_out(server, large, monkeypatch) -> None:
     monkeypatch.setattr("kvstore.extensions.backups.s3._READ_TIMEOUT_S", 1)
     monkeypatch.setattr("kvstore.extensions.backups.s3._CONNECT_TIMEOUT_S", 1)

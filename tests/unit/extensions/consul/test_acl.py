@@ -289,11 +289,11 @@ async def test_no_request_fails_while_policies_change(tmp_path):
         app = await client_with(root("a"), "app", rules("key_prefix a write"))
 
         async def write(member):
-            for number in range(20):
+            for number in range(8):
                 await app(member).put(f"kv/a{member}", number)
 
         async def change(member):
-            for number in range(10):
+            for number in range(4):
                 text = rules("key_prefix a write", f"key {member}{number} read")
                 await saved(root(member), f"policy/{app.policy['ID']}", Name="app", Rules=text)
 

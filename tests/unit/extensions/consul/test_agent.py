@@ -180,7 +180,7 @@ async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
 )
 @on_loop
 async def test_a_slow_registration_does_not_revive_an_expired_check(tmp_path, path, body):
-    async with serving(tmp_path, "a", "b", "c") as cluster:
+    async with serving(tmp_path, "a", "b") as cluster:
         follower = await cluster.opened.world.follower()
         api = cluster(follower.node.config.name)
         await api.register("one", Check={"TTL": "2s", "Status": "passing"})

@@ -3,7 +3,6 @@ same behavior with real Consul."""
 
 from __future__ import annotations
 
-import asyncio
 import gzip
 import zlib
 from typing import Any
@@ -15,6 +14,7 @@ from kvstore.extensions.consul.model.checks import check_from_consul
 from kvstore.model.checks.probes import decode_body
 from kvstore.model.checks.spec import BadCheckError, Check, GrpcProbe, TcpProbe, to_json
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, ThresholdState
+from tests.support.event_loops import run_simulated
 from tests.unit.model.checks.test_probes import http, run_probe
 
 
@@ -64,7 +64,7 @@ def test_request_and_redirect(status: int, after: str) -> None:
             result = await run_probe(parse(HTTP=url, Method="POST", Body="é", Header=headers).probe)
         assert (result.summary, result.output) == ("HTTP 200 OK", after)
 
-    asyncio.run(go())
+    run_simulated(go())
 
 
 @pytest.mark.parametrize(

@@ -168,9 +168,12 @@ async def test_locking_conflicts_only_with_writes_that_affect_it(
         assert await state_after(f"acquire={one}", f"acquire={two}", f"release={two}") == (one, 2)
 
 
+@pytest.mark.parametrize("writers", [4, pytest.param(12, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("members", ["a", "abc"])
 @on_loop
-async def test_simultaneous_writes_to_one_key_all_succeed(tmp_path: Path, members: str) -> None:
+async def test_simultaneous_writes_to_one_key_all_succeed(
+    writers: int, tmp_path: Path, members: str
+) -> None:
     async with serving(tmp_path, *members) as api:
 
         async def together(requests: list[tuple[str, Any]], method: str = "PUT") -> None:
@@ -181,7 +184,7 @@ async def test_simultaneous_writes_to_one_key_all_succeed(tmp_path: Path, member
             assert {(each.status, each.text) for each in responses if each.status != 200} == set()
             await api.get("catalog/nodes?consistent")
 
-        ids = [f"{owner}-{number}" for owner in ("web", "") for number in range(12)]
+        ids = [f"{owner}-{number}" for owner in ("web", "") for number in range(writers)]
         await api.register("web")
         checks = [{**UP, "Name": each, "ServiceID": each.partition("-")[0]} for each in ids]
         await together([("agent/check/register", each) for each in checks])
@@ -201,7 +204,7 @@ async def test_simultaneous_writes_to_one_key_all_succeed(tmp_path: Path, member
 
         await api.put("kv/k", b"")
         swap = [{"KV": {"Verb": verb, "Key": "k"}} for verb in ("get", "set")]
-        await together([("txn", swap), ("kv/k?flags=1", b"1"), ("kv/k", b"2")] * 12)
+        await together([("txn", swap), ("kv/k?flags=1", b"1"), ("kv/k", b"2")] * writers)
         await together(
             [("query", {"Name": f"q{n}", "Service": {"Service": "web"}}) for n in range(15)], "POST"
         )

@@ -37,5 +37,6 @@ async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
         async def repeat(number: int) -> None:
             while not transfers.done():
                 await requests[number]()
+                asyncio.get_running_loop().skip(0.001)  # the loop is never idle
 
         await asyncio.gather(transfers, *map(repeat, range(len(requests))))

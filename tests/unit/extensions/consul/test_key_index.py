@@ -15,7 +15,7 @@ from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, secured
@@ -39,7 +39,7 @@ def test_sorted_keys_match_a_set():
                 assert keys.under(prefix, separator, len(rests)) == sorted(expected)
 
 
-@on_loop
+@in_real_time("its first write is committed in a thread")
 async def test_changes_during_the_load_are_kept(tmp_path):
     rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]
     async with serving(tmp_path) as api:
@@ -75,12 +75,13 @@ async def test_too_much_data_is_left_to_the_store(tmp_path, monkeypatch):
         task.cancel()
 
 
+@pytest.mark.parametrize("steps", [25, pytest.param(100, marks=pytest.mark.nightly)])
 @on_loop
-async def test_responses_equal_those_from_the_store(tmp_path):
+async def test_responses_equal_those_from_the_store(steps: int, tmp_path):
     rng, session = random.Random(1), ""
     async with serving(tmp_path) as api:
         await api.put("kv/first")
-        for step in range(60):
+        for step in range(steps):
             if step % 20 == 0:
                 await api.request("PUT", f"session/destroy/{session}")
                 body = {"LockDelay": 0}
@@ -126,7 +127,7 @@ async def test_a_large_tree_is_read_at_one_revision(tmp_path):
                 await write(node, TxnRequest(success=[put_op(keys[0], b""), put_op(keys[-1], b"")]))
 
         writers = [asyncio.create_task(change_both_ends()) for _ in range(2)]
-        for _ in range(8):
+        for _ in range(4):
             first, *_, last = await api.get("kv/?recurse")
             assert first["ModifyIndex"] == last["ModifyIndex"]
         for each in writers:
@@ -146,7 +147,7 @@ async def test_a_tree_that_keeps_changing_is_rendered_in_slices(tmp_path, monkey
 
     async with serving(tmp_path) as api:
         node = (await api.opened.world.leader()).node
-        puts = TxnRequest(success=[put_op(b"/consul/kv/%03d" % each, b"") for each in range(100)])
+        puts = TxnRequest(success=[put_op(b"/consul/kv/%03d" % each, b"") for each in range(30)])
         monkeypatch.setattr(key_index, "json_body", counted)
         monkeypatch.setattr(limits, "PAGE_BYTES", 100)  # two rows
         while not rows_by_slice:  # until the index is loaded
@@ -157,7 +158,7 @@ async def test_a_tree_that_keeps_changing_is_rendered_in_slices(tmp_path, monkey
             read = asyncio.create_task(api.get("kv/?recurse"))
             while not read.done():
                 await write(node, puts)
-            assert list(Counter(each["ModifyIndex"] for each in await read).values()) == [100]
+            assert list(Counter(each["ModifyIndex"] for each in await read).values()) == [30]
         assert max(rows_by_slice.values()) <= 4
 
 

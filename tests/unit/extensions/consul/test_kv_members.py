@@ -40,7 +40,10 @@ async def test_members_agree(tmp_path: Path) -> None:
         await asyncio.gather(*(count_up(api, 5) for api in clients))
         assert (await first.request("GET", "kv/counter?raw")).body == b"15"
 
-        sessions = [json_of(await api.request("PUT", "session/create"))["ID"] for api in clients]
+        sessions = [
+            json_of(await api.request("PUT", "session/create", {"LockDelay": "2s"}))["ID"]
+            for api in clients
+        ]
         takes = [
             put_key(api, f"kv/lock?acquire={session}")
             for api, session in zip(clients, sessions, strict=True)
@@ -56,7 +59,7 @@ async def test_members_agree(tmp_path: Path) -> None:
         others = [each for each in sessions if each != holder]
         for api in clients:
             assert not await put_key(api, f"kv/lock?acquire={others[0]}")
-        await asyncio.sleep(16)
+        await asyncio.sleep(3)
         assert await put_key(clients[-1], f"kv/lock?acquire={others[1]}")
 
 

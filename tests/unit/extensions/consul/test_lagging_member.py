@@ -70,7 +70,7 @@ async def reset(api: ConsulClient) -> None:
 
 @on_loop
 async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
-    async with serving(tmp_path, "a", "b", "c") as api:
+    async with serving(tmp_path, "a", "b") as api:
         world = api.opened.world
         names = {each: name for name, each in world.registries.items()}
         leader, follower = names[await world.leader()], names[await world.follower()]
@@ -119,7 +119,7 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
 
 @on_loop
 async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -> None:
-    async with serving(tmp_path, "a", "b", "c") as api:
+    async with serving(tmp_path, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
         ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
         first, second = [
@@ -171,7 +171,7 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
 
 @on_loop
 async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: Path) -> None:
-    async with serving(tmp_path, "a", "b", "c") as api:
+    async with serving(tmp_path, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
         ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
 

@@ -27,11 +27,12 @@ async def set_check(api, node, service, status):
     )
 
 
+@pytest.mark.parametrize("changes", [20, pytest.param(100, marks=pytest.mark.nightly)])
 @on_loop
-async def test_lists_follow_random_changes(tmp_path):
+async def test_lists_follow_random_changes(changes: int, tmp_path):
     rng, expected = random.Random(1), {}
     async with serving(tmp_path) as api:
-        for _ in range(40):
+        for _ in range(changes):
             node, service = rng.choice("abc"), rng.choice(("", "x", "y"))
             if rng.random() < 0.75:
                 expected[node, service] = rng.choice(STATES)

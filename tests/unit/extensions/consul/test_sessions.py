@@ -138,7 +138,7 @@ async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
         assert await write(frontends, f"other?acquire={long}")
         await frontends.put(f"/v1/session/destroy/{long}")
         assert not await write(frontends, f"other?acquire={two}")
-        await asyncio.sleep(60)
+        await asyncio.sleep(60.1)
         assert await write(frontends, f"other?acquire={two}")
 
 

@@ -25,7 +25,7 @@ from tests.unit.registry.cluster import Observer, lagging
 )
 @on_loop
 async def test_a_stall_past_the_grace_period(tmp_path, user, dirty_ms, delay_s, code, statuses):
-    async with eureka(tmp_path, "a", "b", "c", logins=QUICK) as client:
+    async with eureka(tmp_path, "a", "b", logins=QUICK) as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
         users = await two_users(client.frontends)

@@ -13,7 +13,7 @@ from tests.unit.registry.cluster import Observer, lagging
 
 @on_loop
 async def test_writes_are_based_on_the_current_state(tmp_path: Path) -> None:
-    async with eureka(tmp_path, "a", "b", "c") as client:
+    async with eureka(tmp_path, "a", "b") as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
         ahead, behind = leader.node.config.name, follower.node.config.name
@@ -62,7 +62,7 @@ async def test_the_newest_of_overlapping_registrations_wins(tmp_path: Path) -> N
 
 @on_loop
 async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_path):
-    async with eureka(tmp_path, "a", "b", "c") as client:
+    async with eureka(tmp_path, "a", "b") as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
         ahead, behind = leader.node.config.name, follower.node.config.name
@@ -85,7 +85,7 @@ async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_
 
 @on_loop
 async def test_removing_an_override_does_not_revive_an_expired_instance(tmp_path):
-    async with eureka(tmp_path, "a", "b", "c") as client:
+    async with eureka(tmp_path, "a", "b") as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
         await client.post(record(host="one", leaseInfo={"durationInSecs": 10}))

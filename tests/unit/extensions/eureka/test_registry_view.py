@@ -121,7 +121,9 @@ def instance(service: int, number: int, status: Status = Status.UP) -> Instance:
 
 
 @on_loop
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in (1, 2))]
+)
 async def test_client_caches_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.extensions.eureka.lists.THROTTLE_FACTOR", 0)
     rng = random.Random(seed)

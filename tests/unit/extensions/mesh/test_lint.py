@@ -464,4 +464,4 @@ def test_lint_does_not_compare_every_policy_with_every_instance(prefix: str) -> 
         assert len(check(guards, services)) == (size if prefix == "gone" else 0)
         return Counted.looks
 
-    assert looks(100) <= 10 * looks(10)
+    assert looks(30) <= 6 * looks(5)

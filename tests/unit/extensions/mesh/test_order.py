@@ -56,8 +56,12 @@ def fits(found: HttpRoute, path: str, *, has_header: bool) -> bool:
     return any(map(one, found.match or (HttpMatch(),)))
 
 
-@pytest.mark.parametrize("seed", range(100))
-def test_each_resource_keeps_its_own_order(seed: int) -> None:
+def test_each_resource_keeps_its_own_order() -> None:
+    for seed in range(100):
+        check_order(seed)
+
+
+def check_order(seed: int) -> None:
     random = Random(seed)
 
     def made(name: str) -> HttpRoute:
@@ -79,4 +83,4 @@ def test_each_resource_keeps_its_own_order(seed: int) -> None:
                     for at, it in found
                     if at == number and fits(it, path, has_header=has_header)
                 ]
-                assert before[:1] == after[:1], path
+                assert before[:1] == after[:1], (seed, path)

@@ -25,18 +25,22 @@ from kvstore.extensions.mesh.settings import MeshSettings
 from tests.unit.extensions.mesh.builders import document
 
 PARTS = ("a", "b", "/", "%2F", "..", "%61")
-PATHS = ["/" + "".join(each) for size in range(6) for each in product(PARTS, repeat=size)]
 
 
+@pytest.mark.parametrize("parts_max", [4, pytest.param(5, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("how", [Match.EXACT, Match.PREFIX, Match.PATH])
 @pytest.mark.parametrize("text", ["/a", "/a/", "/a/b"])
-def test_normalizing_an_unambiguous_path_does_not_change_the_match(how: Match, text: str) -> None:
+def test_normalizing_an_unambiguous_path_does_not_change_the_match(
+    parts_max: int, how: Match, text: str
+) -> None:
     def matches(path: str) -> bool:
         below = {Match.PREFIX: text, Match.PATH: f"{text}/"}.get(how)
         return path == text or bool(below and path.startswith(below))
 
     ambiguous = re2.compile(ambiguous_paths([StringMatch(how, text)]))
-    forwarded = [each for each in PATHS if not ambiguous.fullmatch(each)]
+    parts = (each for size in range(parts_max + 1) for each in product(PARTS, repeat=size))
+    paths = ("/" + "".join(each) for each in parts)
+    forwarded = [each for each in paths if not ambiguous.fullmatch(each)]
     assert not ambiguous.fullmatch("/a/b/a%2Fb")
     for path in forwarded:
         assert len({matches(normalized_path(path, mode)) for mode in PathNormalization}) == 1, path

@@ -42,6 +42,7 @@ from kvstore.extensions.mesh.traffic_stats import (
     report_key,
     write_report,
 )
+from tests.support.ports import free_ports
 
 PAYMENT = Callee("payment.default", 8080, "v2")
 
@@ -157,8 +158,7 @@ def test_metrics_port_in_use() -> None:
 def test_ejected_instances_are_exported_under_both_names() -> None:
     admin = create_autospec(Admin, instance=True)
     admin.calls.return_value = {PAYMENT: RequestStats(ejected=2)}
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
 
     def scrape() -> str:
         with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/metrics") as response:

@@ -23,7 +23,7 @@ from kvstore.extensions.mesh.manifest_parser import read
 from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ValidationError
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 from tests.unit.extensions.mesh.test_lint import SERVICES
@@ -203,7 +203,7 @@ def test_invalid_interception_metadata_is_rejected(wrong: Any) -> None:
         sidecar(redirected={**INTERCEPTION, **wrong})
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_member_sends_listeners_for_announced_upstreams(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")

@@ -7,7 +7,6 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from opentelemetry.trace import get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -21,6 +20,8 @@ from kvstore.server.settings import UsageError, read_settings
 from kvstore.store.node.stages import Stage, StageRecorder, TraceScope, current_traces
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.types import Entry, EntryKind
+from tests.support.event_loops import run_simulated
+from tests.support.properties import given_examples
 
 ENABLE = "--enable-distributed-tracing"
 HEADER = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -75,8 +76,9 @@ def test_the_caller_decides_before_the_rate(monkeypatch: pytest.MonkeyPatch) -> 
     assert 900 < sum(tenth.sample({}) is not None for _ in range(10_000)) < 1100
 
 
-@settings(max_examples=60)
-@given(st.integers(0, len(HEADER)), st.integers(0, 2), st.text("0123fF-x", max_size=3))
+@given_examples(
+    30, 300, st.integers(0, len(HEADER)), st.integers(0, 2), st.text("0123fF-x", max_size=3)
+)
 def test_traceparent_is_parsed_like_the_sdk(at: int, removed: int, inserted: str) -> None:
     header = HEADER[:at] + inserted + HEADER[at + removed :]
     extracted = TraceContextTextMapPropagator().extract({"traceparent": header})
@@ -99,7 +101,7 @@ def test_scope_is_not_inherited_by_tasks_or_callbacks() -> None:
         await look()
         assert seen == [(), (), (trace,), ()]
 
-    asyncio.run(main())
+    run_simulated(main())
 
 
 @pytest.mark.parametrize("outcome", ["late fsync", "snapshot", "timeout"])
@@ -130,7 +132,7 @@ def test_recorder_releases_every_write(outcome: str) -> None:
         assert trace.stages[-1].failed == (outcome == "timeout")
         assert len(recorder) == 0
 
-    asyncio.run(main())
+    run_simulated(main())
 
 
 @pytest.mark.parametrize("code", [Code.OK, Code.CANCELLED, TIMEOUT.code])
@@ -164,4 +166,4 @@ def test_a_traced_handler_gets_the_call_that_the_audit_log_observes(code: Code) 
         assert handled == observed == [call]
         assert [each.attributes["rpc.grpc.status_code"] for each in finished] == [code]
 
-    asyncio.run(main())
+    run_simulated(main())

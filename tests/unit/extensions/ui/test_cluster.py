@@ -80,7 +80,7 @@ async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> No
         key = report_key("default", "order", "o1").decode()
         report = write_report(TrafficReport(2.0, calls)).encode()
         await fetch_json(opened, "PUT", f"/api/v1/keys/{key}", data=report)
-        await asyncio.sleep(limits.TRAFFIC_S)
+        await asyncio.sleep(1.1 * limits.TRAFFIC_S)
         (edge,) = (await fetch_json(opened, "GET", "/api/v1/mesh/calls"))["calls"]
         assert (edge["caller"], edge["callee"], edge["failed"]) == ("order", "payment.default", 0.1)
 

@@ -6,8 +6,10 @@ import asyncio
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.builds import ROOT
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.pages import Page
 from tests.support.site import site
 from tests.support.tools import require
@@ -32,7 +34,8 @@ def pattern(documented: str) -> str:
     return re.sub(r'(?<=revision":)\d+|(?<=id:\\ )\d+', r"\\d+", text)
 
 
-@on_loop
+@pytest.mark.no_pauses("curl reads the event stream for two seconds")
+@in_real_time("runs curl")
 async def test_the_commands_print_what_the_manual_shows(tmp_path: Path) -> None:
     require("curl")
     async with site(tmp_path) as opened:

@@ -201,6 +201,7 @@ async def test_unread_stream_is_closed(tmp_path: Path, monkeypatch: pytest.Monke
             while not writer.transport.is_closing():  # write far more than the kernel buffers
                 await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"x" * 60_000)
                 writer.write(b" ")  # a write detects the closed connection
+                await asyncio.sleep(0.01)
 
 
 @on_loop

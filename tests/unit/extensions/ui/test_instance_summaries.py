@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.extensions.ui.service_list import summarize
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.registry.catalog import CatalogEntry
+from tests.support.properties import given_examples
 
 CHARS = st.sampled_from('ab"\\]}[{:,ü \n')
 STRINGS = st.text(CHARS | st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -33,8 +33,7 @@ FIELDS = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=200, deadline=None)
-@given(FIELDS)
+@given_examples(40, 400, FIELDS)
 def test_partial_parse_agrees_with_full_parse(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
     value = encode(instance)

@@ -13,6 +13,7 @@ from kvstore.base import request_budget
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends
 from tests.support.site import site
+from tests.support.time_limits import until_async
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
 
 KEYS = "/api/v1/keys"
@@ -127,8 +128,7 @@ async def test_slow_bodies_share_one_buffer_budget(
 
         slow = asyncio.ensure_future(put(opened, "slow", cast("Any", slowly())))
         async with asyncio.timeout(20):
-            while not request_budget.REQUEST_BUDGET.bytes:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await until_async(lambda: request_budget.REQUEST_BUDGET.bytes)
         body = await fetch_error(opened, "PUT", f"{KEYS}/a", data=slowly())
         assert body[:2] == (429, "busy")
         await put(opened, "a", b"x" * 60)

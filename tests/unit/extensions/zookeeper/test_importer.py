@@ -33,7 +33,7 @@ from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 
@@ -108,7 +108,7 @@ async def copy(source: Any, address: str, **options: Any) -> dict[str, str]:
     return {path: outcome for path, outcome in outcomes.items() if outcome != "unchanged"}
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> None:
     copied: dict[str, Any] = {"/": b"root", "/q": None, "/lock": b"", "/lock/a": b"x" * 300_000}
     copied |= {f"/q/{number}": b"" for number in range(130)}
@@ -143,7 +143,7 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
         assert created.results[0].path == "/q/n-1073741829"
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
     source: Any = Source({"/": b"", "/a": b""})
     source.zxid = 0x5_0000_1234
@@ -156,7 +156,7 @@ async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
             assert node and node.stat.czxid == tree.node.revision == 0x6_0000_0001
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_concurrent_write_is_not_overwritten(tmp_path: Path) -> None:
     source = Source({"/a": b"", "/a/b": b"source", "/other": b""}, "/a/b")
     async with member(tmp_path) as (tree, address):

@@ -27,7 +27,7 @@ from kvstore.store.statemachine.znodes import (
 )
 from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
-from tests.support.time_limits import until_async, within_s
+from tests.support.time_limits import until_async
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
 from tests.unit.store.node.nodes import forget_logs, running
 
@@ -106,7 +106,7 @@ async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_
             return await server.tree.read(lambda view: view.get("/lock")) is None
 
         await until_async(is_released, timeout_s=30)
-        assert 3.5 < node.clock() - done < within_s(7)
+        assert 3.5 < node.clock() - done < 7
 
 
 @on_loop

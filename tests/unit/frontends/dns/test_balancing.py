@@ -181,8 +181,23 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("writes", ["none", "unrelated", "related"])
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+WRITES = ("none", "unrelated", "related")
+
+
+@pytest.mark.parametrize(
+    ("case", "writes"),
+    [
+        # Each name meets each kind of write, and so does each record type.
+        pytest.param(
+            case,
+            writes,
+            id=f"{name}-{writes}",
+            marks=() if writes == WRITES[(number + number // 6) % 3] else pytest.mark.nightly,
+        )
+        for number, (name, case) in enumerate(CASES.items())
+        for writes in WRITES
+    ],
+)
 def test_every_instance_comes_first_equally_often(case: Case, writes: str) -> None:
     harness = serving(case.catalog)
     lookup, other = Lookup(harness, case.question), Lookup(harness, "missing.service.consul A")
@@ -204,7 +219,13 @@ def test_clients_that_take_turns_each_use_every_instance(clients: int) -> None:
 
 
 @pytest.mark.parametrize("retry", [True, False], ids=["tcp", "udp"])
-@pytest.mark.parametrize(("kind", "count"), list(product(["A", "SRV", "TXT"], [40, 60, 90])))
+@pytest.mark.parametrize(
+    ("kind", "count"),
+    [
+        pytest.param(kind, count, marks=() if count == 40 else pytest.mark.nightly)
+        for kind, count in product(["A", "SRV", "TXT"], [40, 60, 90])
+    ],
+)
 def test_truncated_responses(kind: str, count: int, retry: bool) -> None:
     lookup = Lookup(serving(instances(count), sets_tc=retry), f"{WEB} {kind}")
     assert_even(Counter(lookup.first(retry=retry) for _ in range(25 * count)), count)
@@ -252,10 +273,10 @@ LARGE = ANSWER_INSTANCES_MAX + 100
     ("question", "name"),
     [
         (f"{WEB} A", "web"),
-        (f"{WEB} SRV", "web"),
-        ("all.query.consul A", "web"),
         ("www.service.consul A", "web"),
-        ("www.lb.kv.local A", "gateway"),
+        pytest.param(f"{WEB} SRV", "web", marks=pytest.mark.nightly),
+        pytest.param("all.query.consul A", "web", marks=pytest.mark.nightly),
+        pytest.param("www.lb.kv.local A", "gateway", marks=pytest.mark.nightly),
     ],
 )
 def test_every_instance_of_a_large_service_gets_traffic(question: str, name: str) -> None:
@@ -301,8 +322,15 @@ def test_every_page_has_the_only_tagged_ipv6_address() -> None:
     assert {next(lookup.records())[0] for _ in range(50)} == {AAAA}
 
 
-@pytest.mark.parametrize("name", ["web.service.dc2.consul", "web.service.consul"])
-@pytest.mark.parametrize("count", [4, LARGE])
+@pytest.mark.parametrize(
+    ("name", "count"),
+    [
+        ("web.service.dc2.consul", 4),
+        ("web.service.consul", 4),
+        ("web.service.consul", LARGE),
+        pytest.param("web.service.dc2.consul", LARGE, marks=pytest.mark.nightly),
+    ],
+)
 @on_loop
 async def test_other_datacenters_and_failover(name: str, count: int) -> None:
     async with datacenter_setup("dc2", sets_tc=False) as (harness, dc2, _):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import dns.edns
 import dns.message
+import pytest
 
 from kvstore.frontends.dns.limits import QUERY_FORMS_MAX
 from kvstore.frontends.dns.responder import ResponseCache
@@ -76,19 +77,24 @@ def respond(harness: ResponderHarness, message: bytes, *, cached: bool = True) -
     return before + after[4:]
 
 
+@pytest.mark.parametrize("steps", [40, pytest.param(200, marks=pytest.mark.nightly)])
 @on_loop
-async def test_cached_responses_match_uncached_under_random_changes(tmp_path: Path) -> None:
+async def test_cached_responses_match_uncached_under_random_changes(
+    steps: int, tmp_path: Path
+) -> None:
     rng = random.Random(45)
     pool = list(messages(rng))
     async with registry_cluster(tmp_path, "a") as created:
         leader = await created.leader()
         both = [ResponderHarness(leader.catalog, user="dns") for _ in range(2)]  # type: ignore[arg-type]
-        for step in range(100):
+        for step in range(steps):
             if step % 20 == 19:  # as when a snapshot is installed
                 leader.catalog.load()
             await leader.node.write_batch_async([random_change(rng)])
             await leader.catalog.wait_in_sync()
-            auth = users("finder", enabled=step % 17 > 14, name="dns" if step < 80 else "other")
+            auth = users(
+                "finder", enabled=step % 17 > 14, name="dns" if step < 0.8 * steps else "other"
+            )
             for harness in both:
                 harness.responder.update_permissions(auth)
                 harness.work()
@@ -96,7 +102,7 @@ async def test_cached_responses_match_uncached_under_random_changes(tmp_path: Pa
                 expected = respond(both[1], message, cached=False)
                 assert respond(both[0], message) == expected, (step, message)
     assert both[1].counts.hits == 0
-    assert both[0].counts.hits > 1_000
+    assert both[0].counts.hits > 5 * steps
 
 
 def test_damaged_query_is_never_mistaken_for_a_cached_one() -> None:

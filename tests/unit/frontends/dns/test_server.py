@@ -32,7 +32,7 @@ from kvstore.server.binding import bind_dns
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.dns.fakes import FakeCatalog, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
@@ -75,16 +75,16 @@ async def serve_dns(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[DnsC
 
 @on_loop
 async def test_udp_tcp_and_fallback_to_tcp() -> None:
-    async with serve_dns(many(500)) as client:
+    async with serve_dns(many(100)) as client:
         cut = await client.udp()
         assert cut.flags & dns.flags.TC
         whole = await client.tcp()
-        assert len(whole.answer[0]) == 500
-        assert len((await client.tcp(NAME, "SRV")).answer[0]) == 500
+        assert len(whole.answer[0]) == 100
+        assert len((await client.tcp(NAME, "SRV")).answer[0]) == 100
         both = await dns.asyncquery.udp_with_fallback(
             dns.message.make_query(NAME, "A"), client.host, port=client.port
         )
-        assert (both[1], len(both[0].answer[0])) == (True, 500)
+        assert (both[1], len(both[0].answer[0])) == (True, 100)
 
 
 @on_loop
@@ -189,7 +189,7 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
     started = asyncio.get_running_loop().time()
     second[1].write(one[:5])  # a partial query does not count as activity
     assert await ended(second[0])
-    assert 0.5 < asyncio.get_running_loop().time() - started < within_s(2)
+    assert 0.5 < asyncio.get_running_loop().time() - started < 2
     assert await ended(first[0])
     assert not endpoint.connections
     for _, writer in (first, second, third):
@@ -238,7 +238,7 @@ async def test_large_unparsed_service_is_served() -> None:
         assert len(by_tcp.answer[0]) == UNPARSED_MAX * 3
 
 
-@on_loop
+@in_real_time("the DNS budget is measured with the real clock")
 async def test_queries_wait_while_budget_is_exhausted() -> None:
     async with serve_dns(many(1)) as client:
         started = time.perf_counter()
@@ -251,7 +251,7 @@ async def test_queries_wait_while_budget_is_exhausted() -> None:
         assert time.perf_counter() - started > 0.2
 
 
-@on_loop
+@in_real_time("the DNS budget is measured with the real clock")
 async def test_flood_cannot_exceed_its_share_of_a_busy_event_loop() -> None:
     async with serve_dns(many(5)) as client:
         message, scheduler = query(), client.server.scheduler
@@ -317,24 +317,23 @@ async def test_change_is_visible_when_write_returns(tmp_path: Path) -> None:
             await register(leader.node, *(payment(each, ttl_s=30, grace_s=30) for each in range(3)))
             assert await near.addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
             await wait_for_addresses(far, {"10.0.0.1", "10.0.0.2", "10.0.0.3"})
-            longest = 0.0
             for number in range(3):
                 await deregister(leader.node, InstanceName(*PAYMENT, f"payment-{number}"))
-                started = time.perf_counter()
                 removed = f"10.0.0.{number + 1}"
                 assert removed not in await near.addresses()
                 await wait_for_addresses(
                     far, {f"10.0.0.{each + 1}" for each in range(number + 1, 3)}
                 )
-                longest = max(longest, time.perf_counter() - started)
-            assert longest < within_s(2.0)
             assert (await near.udp()).rcode() == dns.rcode.NXDOMAIN
 
 
 async def wait_for_addresses(client: DnsClient, requested: set[str]) -> None:
     """Polls until the name resolves to the expected addresses."""
-    while await client.addresses() != requested:
-        pass
+
+    async def resolves() -> bool:
+        return await client.addresses() == requested
+
+    await until_async(resolves, f"{NAME} resolves to {requested}", timeout_s=2.0)
 
 
 @on_loop

@@ -23,6 +23,7 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
+from tests.support.properties import given_examples
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
 NAME = "payment.default.svc.kv.local"
@@ -47,7 +48,9 @@ labels = st.lists(st.binary(min_size=1, max_size=63), max_size=4)
 payloads = st.one_of(st.none(), st.integers(0, 65_535))
 
 
-@given(labels, st.integers(0, 65_535), payloads, st.integers(0, 0x3FF), st.booleans())
+@given_examples(
+    50, 200, labels, st.integers(0, 65_535), payloads, st.integers(0, 0x3FF), st.booleans()
+)
 def test_fast_path_agrees_with_dnspython(
     name: list[bytes], kind: int, payload: int | None, flags: int, dnssec: bool
 ) -> None:
@@ -183,14 +186,19 @@ def test_name_case_is_preserved() -> None:
 
 
 @pytest.mark.parametrize(
-    ("edns", "limit"),
-    [(None, 512), (0, 512), (100, 512), (900, 900), (1232, 1232), (4096, 4096), (65_535, 4096)],
+    ("edns", "limit", "kind"),
+    [
+        *((0, 512, "A"), (100, 512, "SRV"), (900, 900, "TXT"), (4096, 4096, "A")),
+        (65_535, 4096, "A"),
+        *((None, 512, kind) for kind in ("A", "SRV", "TXT")),
+        *((1232, 1232, kind) for kind in ("A", "SRV", "TXT")),
+    ],
 )
-@pytest.mark.parametrize("kind", ["A", "SRV", "TXT"])
 def test_oversized_answer_is_truncated_at_record_boundary(
     edns: int | None, limit: int, kind: str
 ) -> None:
-    desk = ResponderHarness(many(300))
+    count = limit // 16 + 10  # the shortest record has 16 bytes
+    desk = ResponderHarness(many(count))
     how = {} if edns is None else {"use_edns": 0, "payload": edns}
     message = query(NAME, kind, **how)
     wire = desk.send(message)
@@ -199,13 +207,11 @@ def test_oversized_answer_is_truncated_at_record_boundary(
     assert dns.flags.TC & response.flags
     assert limit - 130 < len(wire) <= limit
     assert desk.counts.truncated == 1
-    visible = {
-        str(each) for _ in range(10) for each in desk.query(NAME, kind, udp=True, **how).answer[0]
-    }
-    assert len(visible) > len(response.answer[0]), "subsequent responses must contain other records"
+    later = (desk.query(NAME, kind, udp=True, **how).answer[0] for _ in range(10))
+    assert any(each != response.answer[0] for each in later), "later responses must differ"
     whole = desk.query(NAME, kind)
     assert not whole.flags & dns.flags.TC
-    assert len(whole.answer[0]) == 300
+    assert len(whole.answer[0]) == count
 
 
 @pytest.mark.parametrize("name", [f"_http._tcp.{NAME}", "_payment._tcp.service.consul"])
@@ -220,13 +226,15 @@ def test_a_balancer_with_40_servers_finds_all_of_them_over_udp(name: str) -> Non
 def test_without_tc_all_records_appear_in_partial_responses(payload: int, records_min: int) -> None:
     desk = ResponderHarness(many(40), sets_tc=False)
     seen: set[str] = set()
-    for _ in range(200):  # misses a record with a probability below 1e-9
+    queries = 0
+    while len(seen) < 40:
+        queries += 1
+        assert queries <= 200, "a record is missing"  # by chance with a probability below 1e-9
         response = desk.query(f"_http._tcp.{NAME}", "SRV", udp=True, use_edns=0, payload=payload)
         assert not response.flags & dns.flags.TC
         assert len(response.answer[0]) >= records_min
         seen.update(str(each.target) for each in response.answer[0])
-    assert len(seen) == 40
-    assert desk.counts.truncated == 200
+    assert desk.counts.truncated == queries
 
 
 def test_tc_is_always_set_if_no_record_fits() -> None:
@@ -259,7 +267,9 @@ def test_services_over_1000_instances_are_divided_into_equal_pages() -> None:
     assert len(desk.query(NAME).answer[0]) == 525
 
 
-@given(
+@given_examples(
+    30,
+    100,
     st.lists(
         st.one_of(
             st.binary(min_size=4, max_size=4),

@@ -30,7 +30,7 @@ from kvstore.pb import (
 from kvstore.security.secret_encryption import SecretCipher
 from tests.support import token_kinds
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
@@ -214,7 +214,7 @@ async def with_users(channel: Any) -> tuple[str, str]:
     return tokens[0], tokens[1]
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]

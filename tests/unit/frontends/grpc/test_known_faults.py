@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
-import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError
+from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, Code, EtcdError
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
@@ -17,7 +18,7 @@ from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
-from tests.unit.frontends.grpc.serving import UNLIMITED, served, transport
+from tests.unit.frontends.grpc.serving import served
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, put
 from tests.unit.frontends.grpc.users import World, outcome
 from tests.unit.security.test_signed_tokens import write_keys
@@ -97,28 +98,20 @@ async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
         options = {"sign-method": "ES256", "pub-key": keys["pub_key"]}
         reading = LoginConfig(tokens="jwt", jwt=options, bcrypt_cost=4)
         await until_async(lambda: follower.users.state.enabled)
-        front = transport(build_api(follower, None, reading).table)
-        (address,) = await front.listen("127.0.0.1:0")
-        await front.start()
-        async with grpc.aio.insecure_channel(address, options=UNLIMITED) as channel:
-            token = SignedTokens("ES256", 60, **keys).sign(ROOT, leader.users.state.revision)
-            metadata = (("token", token),)
+        token = SignedTokens("ES256", 60, **keys).sign(ROOT, leader.users.state.revision)
+        calls = InProcessCalls(build_api(follower, None, reading).table)
+        call = partial(calls.call_raw, caller=CallerInfo({"token": token}, "", None))
 
-            async def call(path: str, payload: bytes) -> bytes:
-                return bytes(await channel.unary_unary(path)(payload, metadata=metadata))
-
-            login = rpc_pb2.AuthenticateRequest(name=ROOT, password=ROOT).SerializeToString()
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await call("/etcdserverpb.Auth/Authenticate", login)
-            assert refused.value.code() is grpc.StatusCode.UNKNOWN
-            expected = "auth: token signing attempted with verify-only key"
-            assert refused.value.details() == expected
-            await call("/etcdserverpb.Lease/LeaseGrant", lease)
-            await call("/etcdserverpb.KV/Put", put_on_lease)
-            unknown = rpc_pb2.MemberPromoteRequest(ID=7).SerializeToString()
-            with pytest.raises(grpc.aio.AioRpcError, match="etcdserver: member not found"):
-                await call("/etcdserverpb.Cluster/MemberPromote", unknown)
-        await front.stop(0)
+        login = rpc_pb2.AuthenticateRequest(name=ROOT, password=ROOT).SerializeToString()
+        with pytest.raises(EtcdError) as refused:
+            await call("/etcdserverpb.Auth/Authenticate", login)
+        assert refused.value.code is Code.UNKNOWN
+        assert refused.value.message == "auth: token signing attempted with verify-only key"
+        await call("/etcdserverpb.Lease/LeaseGrant", lease)
+        await call("/etcdserverpb.KV/Put", put_on_lease)
+        unknown = rpc_pb2.MemberPromoteRequest(ID=7).SerializeToString()
+        with pytest.raises(EtcdError, match="etcdserver: member not found"):
+            await call("/etcdserverpb.Cluster/MemberPromote", unknown)
 
         async def gone() -> bool:
             return not (await get(leader, b"k")).kvs

@@ -17,7 +17,7 @@ from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.registry import Registry
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
@@ -103,7 +103,7 @@ def instance(number: int = 1, **fields: Any) -> Any:
     return pb.Instance(**values)
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_instance_lifecycle_from_registration_to_history(tmp_path: Path) -> None:
     async with served(tmp_path) as (_, call):
         watch = call.watch(service=PAYMENT, subscriber_id="me")
@@ -159,7 +159,7 @@ async def test_instance_lifecycle_from_registration_to_history(tmp_path: Path) -
         watch.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_streamed_heartbeats_get_responses_in_order(tmp_path: Path) -> None:
     async with served(tmp_path) as (_, call):
         leases = [
@@ -254,7 +254,7 @@ INVALID_REQUESTS: list[tuple[str, dict[str, Any], str, str]] = [
 ]
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         before = registry.node.revision
@@ -271,7 +271,7 @@ async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -
         assert registry.node.lease_list() == []
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         await call("CreateNamespace", namespace="team")
@@ -325,7 +325,7 @@ async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) ->
         assert list((await call("ListNamespaces")).namespaces) == ["default", "team"]
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
     # No network is allowed, so each check fails immediately without connecting.
     async with served(tmp_path, ()) as (registry, call):
@@ -380,7 +380,7 @@ async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
         assert (await call("EndGuard", service=PAYMENT)).held == 0
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_registry_appears_in_reflection_and_metrics(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         await call("ListServices")

@@ -15,7 +15,7 @@ from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import token_kinds
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 
@@ -81,7 +81,7 @@ async def two_services(channel: Any) -> dict[str, Caller]:
     return callers
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
@@ -137,7 +137,7 @@ async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-@on_loop
+@in_real_time("uses grpcio")
 async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> None:
     """Authentication is disabled when the call starts and enabled by the time it has a result."""
     async with registry_cluster(tmp_path, "a") as made:

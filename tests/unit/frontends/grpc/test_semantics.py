@@ -432,11 +432,10 @@ def test_keep_alive_responds_in_order_with_ttl_0_for_unknown_lease(client: Clien
 
 
 def test_expiry_deletes_the_key_and_notifies_watchers(client: Client, base: bytes) -> None:
-    lease_id = client.grant(1).ID
     stream = client.watch_stream()
     stream.send(create(base))
     stream.receive()
-    client.put(base, b"x", lease=lease_id)
+    client.put(base, b"x", lease=client.grant(1).ID)
     assert stream.receive().events[0].type == 0
     assert stream.receive(timeout=6).events[0].type == 1
     stream.cancel()
@@ -455,7 +454,7 @@ def test_released_lock_passes_to_next_waiter(client: Client, base: bytes) -> Non
     won: list[Any] = []
     waiter = threading.Thread(target=lambda: won.append(client.lock(name, second)))
     waiter.start()
-    time.sleep(0.15)
+    until(lambda: client.range(base, end(base)).count == 2, "the second client is queued")
     assert not won
     client.unlock(held.key)
     waiter.join(5)
@@ -471,10 +470,7 @@ def test_abandoned_lock_call_leaves_the_queue(client: Client, base: bytes) -> No
     with pytest.raises(grpc.RpcError) as raised:
         client.lock(name, second, timeout=0.3)
     assert raised.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-    deadline = time.monotonic() + 5
-    while client.range(base, end(base)).count != 1:
-        assert time.monotonic() < deadline, "the abandoned waiter's key was not deleted"
-        time.sleep(0.02)
+    until(lambda: client.range(base, end(base)).count == 1, "the abandoned key is deleted")
 
 
 def test_lock_is_lost_with_its_lease(client: Client, base: bytes) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -20,7 +19,7 @@ from kvstore import errors
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.pb import health_pb2, reflection_pb2, rpc_pb2, v3lock_pb2
-from tests.support.time_limits import until
+from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.client import Client, create, op_delete, op_put, op_txn
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.local_node import LocalNode
@@ -178,10 +177,7 @@ def test_calls_are_counted_per_method_and_code(local: Local, wire: Client) -> No
         "grpc_method": "Watch",
     }
     assert value("grpc_server_msg_received_total", **watch) == 1
-    deadline = time.monotonic() + 5
-    while value("grpc_server_handled_total", **watch, grpc_code="Canceled") != 1:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    until(lambda: value("grpc_server_handled_total", **watch, grpc_code="Canceled") == 1)
     assert value("etcd_network_client_grpc_received_bytes_total") > 0
     snapshot = dict(put, grpc_type="server_stream", grpc_service="etcdserverpb.Maintenance")
     snapshot["grpc_method"] = "Snapshot"
@@ -232,9 +228,7 @@ def test_canceled_put_is_still_applied(local: Local, wire: Client) -> None:
     call = local.channel.unary_unary("/etcdserverpb.KV/Put").future(
         rpc_pb2.PutRequest(key=b"late", value=b"1").SerializeToString()
     )
-    deadline = time.monotonic() + 5
-    while not held and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(lambda: held)
     call.cancel()
     time.sleep(0.1)
     local.node.held_writes = None
@@ -251,34 +245,28 @@ def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
     call = local.channel.unary_unary("/v3lockpb.Lock/Lock").future(
         v3lock_pb2.LockRequest(name=b"l", lease=lease).SerializeToString()
     )
-    deadline = time.monotonic() + 5
-    while not held and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(lambda: held)
     call.cancel()
     time.sleep(0.1)
     local.node.held_writes = None
     local.thread.call(held[0])
-    while wire.range(b"l/", b"l0").count and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert wire.range(b"l/", b"l0").count == 0
+    until(lambda: wire.range(b"l/", b"l0").count == 0)
 
 
 # Streams
 
 
 def test_a_stalled_watcher_slows_no_writer_and_misses_nothing(local: Local, wire: Client) -> None:
-    ready = threading.Event()
     call = local.channel.unary_stream(
         "/etcdserverpb.Watch/Watch",
         request_serializer=lambda message: message.SerializeToString(),
         response_deserializer=rpc_pb2.WatchResponse.FromString,
     )(create(b"k"))
     assert next(call).created
-    ready.set()
     start = time.monotonic()
     for number in range(400):
         wire.put(b"k", b"%06d" % number + bytes(50_000))
-    assert time.monotonic() - start < 10
+    assert time.monotonic() - start < within_s(3)
     seen: list[int] = []
     while len(seen) < 400:
         seen += [int(event.kv.value[:6]) for event in next(call).events]
@@ -320,9 +308,7 @@ def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire
     for lease_id in (1, 2, 3):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
     stream.finish()
-    deadline = time.monotonic() + 5
-    while len(pending) < 3 and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(lambda: len(pending) == 3)
     for lease_id, done in reversed(pending):
         local.thread.call(done, lease_id * 10, None)
     responses = [stream.receive() for _ in range(3)]

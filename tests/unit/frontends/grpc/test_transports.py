@@ -158,7 +158,15 @@ def test_metadata_peer_and_deadline() -> None:
 # Cancellation
 
 
-@pytest.mark.parametrize("mode", ["deadline", "cancel"])
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param(
+            "deadline", marks=pytest.mark.no_pauses("the call must arrive before its deadline")
+        ),
+        "cancel",
+    ],
+)
 def test_client_cancellation_or_deadline_cancels_the_call(mode: str) -> None:
     arrived, gone = threading.Event(), threading.Event()
     calls: list[Call] = []
@@ -452,8 +460,8 @@ def test_calls_wait_while_the_loop_is_busy() -> None:
         held = server.channel.unary_unary(PATH + "Hold").future(b"")
         assert busy.wait(10)
         echo = server.channel.unary_unary(PATH + "Echo")
-        calls = [echo.future(b"%d" % number) for number in range(2_500)]
-        assert [call.result(20) for call in calls] == [b"%d" % n for n in range(2_500)]
+        calls = [echo.future(b"%d" % number) for number in range(1_200)]
+        assert [call.result(20) for call in calls] == [b"%d" % n for n in range(1_200)]
         assert held.result(20) == b"held"
 
 

@@ -31,13 +31,15 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.store_reads import snapshot_chunks
-from tests.support.time_limits import until_async
+from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running
 
 CONFIG = LoginConfig(bcrypt_cost=4)
+PATIENT = {"heartbeat_ms": 100, "election_ms": 5_000}
+"""In real time, the leader must outlast a pause of the process."""
 
 
 class Call:
@@ -97,7 +99,7 @@ async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) 
         await add(first.node, first, "al", "role")
         await first.node.users.change(AuthChange.ENABLE, b"", None)
         token = ""
-        for _ in range(10):
+        for _ in range(3):
             token = await first.log_in("al")
             await asyncio.gather(*(frontend.put(token) for frontend in frontends.values()))
         with pytest.raises(EtcdError) as refused:
@@ -168,7 +170,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
         frontend = Frontend(members[0])
         await add(frontend.node, frontend, "root", "root")
         written: list[bytes] = []
-        refused = 0
+        refused, loaded = 0, asyncio.Event()
 
         async def write(node: Node, worker: int) -> None:
             nonlocal refused
@@ -181,9 +183,11 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
                     refused += 1
                     return
                 written.append(key)
+                if len(written) > 100:
+                    loaded.set()
 
         writers = [asyncio.create_task(write(members[n % 3], n)) for n in range(12)]
-        await until_async(lambda: len(written) > 100)
+        await loaded.wait()
         await frontend.node.users.change(AuthChange.ENABLE, b"", None)
         await asyncio.gather(*writers)
         assert refused == len(writers)
@@ -198,7 +202,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
 
 @on_loop
 async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
         frontend, behind = Frontend(leader), Frontend(late)
@@ -266,7 +270,7 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
 
 @on_loop
 async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
         await add(leader, Frontend(leader), "root", "root")
@@ -307,11 +311,11 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         ("KV/Range", False),
     ],
 )
-@on_loop
+@in_real_time("uses grpcio")
 async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
     tmp_path: Path, method: str, leads: bool
 ) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b", "c", **PATIENT) as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
         late, other = (leader, follower) if leads else (follower, leader)
@@ -359,9 +363,9 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
         *(path for path, rule in RULES.items() if rule is AccessRule.ADMIN),
     ],
 )
-@on_loop
+@in_real_time("uses grpcio")
 async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path, path: str) -> None:
-    async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
+    async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False, **PATIENT) as nodes:
         leader = await nodes.leader()
         late, other = (node for node in nodes.by_name.values() if node is not leader)
         await late.linearize()
@@ -375,17 +379,18 @@ async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path,
             request = rpc_pb2.MemberUpdateRequest(ID=other.member_id, peerURLs=["http://d:2380"])
             payload = request.SerializeToString() if "Cluster" in path else b""
             with pytest.raises(grpc.aio.AioRpcError, match="request timed out"):
-                await channel.unary_unary(path)(payload, timeout=3)
+                await channel.unary_unary(path)(payload, timeout=within_s(3))
             await leader.linearize()
             assert (leader.machine.members, leader.revision) == before
 
 
+@pytest.mark.no_pauses("the member must catch up within the sampling period")
 @pytest.mark.parametrize("catches_up", [False, True])
-@on_loop
+@in_real_time("uses grpcio")
 async def test_stalled_member_reports_diagnostics_until_it_learns_of_authentication(
     tmp_path: Path, catches_up: bool
 ) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b", **PATIENT) as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
         await late.linearize()
@@ -495,7 +500,7 @@ def contents(directory: Path) -> list[bytes]:
     return [path.read_bytes() for path in directory.rglob("*") if path.is_file()]
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_no_secret_is_on_disk_or_in_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

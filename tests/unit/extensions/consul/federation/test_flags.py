@@ -16,6 +16,7 @@ from kvstore.server import daemon
 from kvstore.server.settings import read_settings
 from tests.support.fake_consul import fake_consul
 from tests.support.ports import free_ports
+from tests.support.time_limits import until_async
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_config import config, error_message
 from tests.unit.server.test_daemon import log
@@ -138,10 +139,12 @@ def test_dns_serves_prepared_queries_without_the_consul_api(log: Log, tmp_path: 
     async def resolve(log: Log) -> None:
         host, _, port = log.field(daemon.READY_LINE, "dns")[0].partition(":")
         query = dns.message.make_query("front.query.consul", "A")
-        while True:
+
+        async def loaded() -> dns.message.Message | None:
             response = await dns.asyncquery.udp(query, host, timeout=5, port=int(port))
-            if response.rcode() != dns.rcode.SERVFAIL:  # the queries are still loading
-                break
+            return None if response.rcode() == dns.rcode.SERVFAIL else response
+
+        response = await until_async(loaded, "the prepared queries are loaded")
         assert [str(each) for each in response.answer[0]] == ["10.0.0.1"]
 
     assert run(log, tmp_path, "--listen-consul=127.0.0.1:0", visit=create) == 0

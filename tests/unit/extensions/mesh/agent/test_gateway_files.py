@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.agent.envoy.access_log import AccessLog, resolve_lo
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 
 
 def put(directory: Path, issued: IssuedCertificate) -> None:
@@ -131,7 +131,7 @@ def test_client_ca_bundles(tmp_path: Path) -> None:
     assert apart.validation_context.trusted_ca.inline_bytes == two.file.read_bytes()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path, None, scan_interval_s=0.01)
     await credentials.open(tmp_path / "socket")

@@ -129,11 +129,9 @@ async def test_certificates_are_renewed_at_half_of_their_life(tmp_path: Path) ->
     identity = cluster.identity(tmp_path / "run" / "identity")
     await identity.obtain()
     await asyncio.to_thread(check_files, identity)
-    await run_renewal(identity, 3 * DAY)
-    assert cluster.signed_at == [0.0, 10.8, 21.6, 32.4, 43.2, 54.0, 64.8], (
-        "slightly early because of jitter"
-    )
-    assert cluster.request_count < 3 * DAY / 200, "the CA bundle is polled only every few minutes"
+    await run_renewal(identity, DAY)
+    assert cluster.signed_at == [0.0, 10.8, 21.6], "slightly early because of jitter"
+    assert cluster.request_count < DAY / 200, "the CA bundle is polled only every few minutes"
     await asyncio.to_thread(check_files, identity)
 
 

@@ -7,7 +7,6 @@ import contextlib
 import json
 import logging
 import socket
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -29,10 +28,10 @@ from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.target_policy import TargetPolicy
 from tests.support.certificates import CertificateAuthority
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.issuers import Issuer
 from tests.support.ports import free_ports
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until_async, within_s
 
 PAGE = "/.well-known/openid-configuration"
 
@@ -185,17 +184,17 @@ class Harness:
         writer.close()
         return int(head.split()[1]), body
 
-    async def until(self, issuer: str, kid: str) -> None:
+    async def wait_for_key(self, issuer: str, kid: str) -> None:
         """Waits until the issuer's key has this ID. An empty ID means an error response."""
-        async with asyncio.timeout(within_s(10.0)):
-            while True:
-                status, body = await self.ask(issuer)
-                if (json.loads(body)["keys"][0]["kid"] if status == 200 else "") == kid:
-                    return
-                await asyncio.sleep(0.01)
+
+        async def has_key() -> bool:
+            status, body = await self.ask(issuer)
+            return (json.loads(body)["keys"][0]["kid"] if status == 200 else "") == kid
+
+        await until_async(has_key, f"{issuer} has the key {kid!r}")
 
 
-@on_loop
+@in_real_time("the issuer runs in a thread")
 async def test_keys_are_refreshed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -205,36 +204,34 @@ async def test_keys_are_refreshed(
     issuer, other = Issuer(), f"http://127.0.0.1:{free_ports(1)[0]}"
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
-    while not harness.socket.exists():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await until_async(harness.socket.exists)
     try:
-        await harness.until(issuer.name, "one")
+        await harness.wait_for_key(issuer.name, "one")
         status, reason = await harness.ask(other)
         assert (status, reason) == (503, f"cannot fetch {PAGE}: Connection refused")
         assert harness.problems == {issuer.name: "", other: reason}
         issuer.rotate_key("two")
-        await harness.until(issuer.name, "two")
+        await harness.wait_for_key(issuer.name, "two")
         # While the issuer fails, the cached keys stay valid for a day.
         issuer.overrides[PAGE] = (500, b"")
-        while "is using the cached ones" not in caplog.text:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        await harness.until(issuer.name, "two")
+        await until_async(lambda: "is using the cached ones" in caplog.text)
+        await harness.wait_for_key(issuer.name, "two")
         assert harness.problems[issuer.name] == ""
         monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.STALE_KEYS_S", 0.0)
-        await harness.until(issuer.name, "no-key")  # an error would leave Envoy's cache in use
+        await harness.wait_for_key(
+            issuer.name, "no-key"
+        )  # an error would leave Envoy's cache in use
         assert harness.problems[issuer.name] == f"{PAGE} returned HTTP 500"
         issuer.overrides[PAGE] = (
             200,
             json.dumps(issuer.configuration | {"jwks_uri": "http://\ud800"}).encode(),
         )
-        while "cannot fetch" not in harness.problems[issuer.name]:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until_async(lambda: "cannot fetch" in harness.problems[issuer.name])
         del issuer.overrides[PAGE]
-        await harness.until(issuer.name, "two")
+        await harness.wait_for_key(issuer.name, "two")
         # Refreshing stops when Envoy no longer requests the keys.
         monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.IDLE_EVICTION_S", 0.0)
-        while harness.problems:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until_async(lambda: not harness.problems)
         monkeypatch.setattr("kvstore.extensions.mesh.agent.jwks.cache.ISSUERS_MAX", 0)
         assert await harness.ask(issuer.name) == (503, "too many issuers (maximum 0)")
     finally:
@@ -246,7 +243,7 @@ async def test_keys_are_refreshed(
     assert logged[0].startswith(f"payment rejects tokens from {other} (401)")
 
 
-@on_loop
+@in_real_time("the issuer runs in a thread")
 async def test_an_unexpected_error_affects_only_its_issuer(
     tmp_path: Path, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,12 +255,11 @@ async def test_an_unexpected_error_affects_only_its_issuer(
     monkeypatch.setattr(discovery, "find_keys", fail_for_one)
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
-    while not harness.socket.exists():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await until_async(harness.socket.exists)
     try:
         response = await harness.ask(f"{issuer.name}/broken")
         assert response == (503, "unexpected error: RuntimeError('a bug')")
-        await harness.until(issuer.name, "one")
+        await harness.wait_for_key(issuer.name, "one")
     finally:
         server.cancel()
         await asyncio.gather(server, return_exceptions=True)
@@ -291,27 +287,26 @@ async def test_slow_issuer_does_not_block_others(tmp_path: Path) -> None:
     name = f"http://127.0.0.1:{silent.getsockname()[1]}"
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
-    while not harness.socket.exists():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await until_async(harness.socket.exists)
     assert await harness.ask(name, 50) == (503, "timed out after 0.05 s")
     request = asyncio.create_task(harness.ask(f"http://127.0.0.1:{free_ports(1)[0]}"))
-    await asyncio.wait((request,), timeout=within_s(10.0))
+    await asyncio.wait((request,), timeout=10)
     assert request.done()
     waiting = asyncio.create_task(harness.ask(f"{name}/other", 1_000_000))
     await asyncio.sleep(0.05)
-    began = time.monotonic()
+    clock = asyncio.get_running_loop().time
+    began = clock()
     server.cancel()
     await asyncio.gather(server, waiting, return_exceptions=True)
-    assert time.monotonic() - began < within_s(2.0), "shutdown is not delayed"
+    assert clock() - began < 2, "shutdown is not delayed"
     silent.close()
 
 
-@on_loop
+@in_real_time("the issuer runs in a thread")
 async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) -> None:
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
-    while not harness.socket.exists():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await until_async(harness.socket.exists)
     path = KeyRequest(issuer.name, 1000).url.removeprefix("http://issuers")
     padding = "x" * 2 * REQUEST_HEAD_BYTES_MAX
     try:
@@ -328,7 +323,7 @@ async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) ->
                 assert await reader.read() == b""
             writer.close()
         assert issuer.requests == []
-        await harness.until(issuer.name, "one")
+        await harness.wait_for_key(issuer.name, "one")
     finally:
         server.cancel()
         await asyncio.gather(server, return_exceptions=True)

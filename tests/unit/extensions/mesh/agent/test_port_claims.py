@@ -13,6 +13,7 @@ from kvstore.extensions.mesh.agent.envoy.port_claims import Claims, HostPorts, p
 from kvstore.extensions.mesh.agent.transparent import port_firewall
 from kvstore.extensions.mesh.agent.transparent.port_firewall import PortFirewall
 from kvstore.extensions.mesh.agent.transparent.rules import host_rules
+from tests.support.event_loops import run_simulated
 from tests.support.ports import free_ports
 
 
@@ -84,7 +85,7 @@ def test_a_claim_waits_until_its_port_is_blocked(
             held.close()
             await firewall.close()
 
-    asyncio.run(run())
+    run_simulated(run())
     assert [each.levelno for each in caplog.records] == [logging.ERROR] * fails
 
 
@@ -112,4 +113,4 @@ def test_an_unresponsive_guard_delays_the_start_unless_it_is_another_users(
         await claiming
         assert "did not confirm" in caplog.messages[0] and name in caplog.messages[0]
 
-    asyncio.run(run())
+    run_simulated(run())

@@ -47,7 +47,7 @@ from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop
 from tests.support.ports import free_ports
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until_async, within_s
 
 # ---- upstreams ----------------------------------------------------------------------------------
 
@@ -316,8 +316,7 @@ def test_missing_cluster_is_logged_promptly(caplog: pytest.LogCaptureFixture) ->
             sidecar = Sidecar(config, client, stop_with_agent=True)
             began = loop.time()
             opening = asyncio.create_task(sidecar.open())
-            while not caplog.messages:  # noqa: ASYNC110 - nothing tells us
-                await asyncio.sleep(0.05)
+            await until_async(lambda: caplog.messages)
             took_s = loop.time() - began
             opening.cancel()
             await asyncio.gather(opening, return_exceptions=True)

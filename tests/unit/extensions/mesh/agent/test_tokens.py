@@ -13,17 +13,19 @@ from kvstore.extensions.mesh.agent.envoy.members import Members
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import LoginConfig
 from tests.support.apis import build_api
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_token_is_replaced_when_a_member_loses_it(
     tmp_path: Path,
 ) -> None:
     async with AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(registry_cluster(tmp_path, "a", "b"))
+        cluster = await stack.enter_async_context(
+            registry_cluster(tmp_path, "a", "b", election_ms=5_000)
+        )
         apis: dict[str, GrpcApi] = {}
         endpoints = []
         for name, registry in cluster.registries.items():

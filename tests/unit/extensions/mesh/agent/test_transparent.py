@@ -32,6 +32,7 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
     rules,
     shared_rules,
 )
+from tests.support.event_loops import run_simulated
 
 PAYMENT = Instance(service="payment", address="10.0.0.5", ports={"http": 8080, "tcp-admin": 9})
 ENTRY = b"""{"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry",
@@ -76,7 +77,7 @@ def with_hosts(work: Callable[[Hosts, FakeCluster, list[Outbound]], Awaitable[No
         cluster = FakeCluster()
         await work(Hosts("default", cluster, announce), cluster, announced)
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 def test_a_service_has_one_address() -> None:
@@ -175,7 +176,7 @@ def test_dns_responses(name: str, kind: str, expected: Any) -> None:
         else:
             assert answer.rcode() == expected
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 # ---- files --------------------------------------------------------------------------------------
@@ -241,11 +242,11 @@ def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.Monk
             await network.open({8080: 18080})
         await network.close()
 
-    asyncio.run(run())
+    run_simulated(run())
     assert not list(tmp_path.iterdir())
 
 
 def test_a_missing_tool_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network_commands, "_TOOLS", {"no-such-tool": "its-package"})
     with pytest.raises(StartError, match="cannot find no-such-tool; install its-package"):
-        asyncio.run(network_commands.run_tools([]))
+        run_simulated(network_commands.run_tools([]))

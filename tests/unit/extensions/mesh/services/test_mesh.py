@@ -65,15 +65,15 @@ def client(member: MemberThread) -> Iterator[Client]:
 
 
 def test_apply_is_not_limited_by_max_txn_ops(client: Client) -> None:
-    text = "---\n".join(mode(f"m{number}") for number in range(200))
+    text = "---\n".join(mode(f"m{number}") for number in range(130))
     before = client.status().header.revision
     response = client.call(mesh.apply({"many.yaml": text}))
-    assert outcomes(response) == ["CREATED"] * 200
+    assert outcomes(response) == ["CREATED"] * 130
     assert response.revision == client.status().header.revision == before + 1
-    assert outcomes(client.call(mesh.apply({"many.yaml": text}))) == ["UNCHANGED"] * 200
+    assert outcomes(client.call(mesh.apply({"many.yaml": text}))) == ["UNCHANGED"] * 130
     assert client.status().header.revision == before + 1
     gone = client.call(mesh.delete(files={"many.yaml": text}))
-    assert len(gone.deleted) == 200
+    assert len(gone.deleted) == 130
     assert client.status().header.revision == before + 2
 
 

@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.gateway_api import gateway, listener, path, route, rule
 from tests.support.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
@@ -52,7 +52,7 @@ async def receive(client: Client, kind: str, message: Any) -> Any:
     return message.FromString(found.resource.value)
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_path: Path) -> None:
     async def status() -> int:
         """Returns the status of the next route's direct response; 0 if it forwards requests."""
@@ -79,7 +79,7 @@ async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_
         client.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_endpoints_track_slices(tmp_path: Path) -> None:
     async def addresses() -> set[str]:
         found = await receive(client, "ClusterLoadAssignment", ClusterLoadAssignment)

@@ -12,7 +12,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
 from tests.unit.frontends.grpc.test_registry_users import two_services
@@ -45,7 +45,7 @@ def names(response: Any) -> list[str]:
     return sorted(host.domains[0] for host in hosts)
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_gateway_tracks_services_and_configuration(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
@@ -79,7 +79,7 @@ async def test_gateway_tracks_services_and_configuration(tmp_path: Path) -> None
         client.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_certificates_are_sent_in_separate_responses(tmp_path: Path) -> None:
     """If one certificate in a response were missing, Envoy would reject all of them."""
     async with served(tmp_path) as member:
@@ -97,7 +97,7 @@ async def test_certificates_are_sent_in_separate_responses(tmp_path: Path) -> No
         client.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_gateway_receives_only_services_that_its_user_may_read(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "order")

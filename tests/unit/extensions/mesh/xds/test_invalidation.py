@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import random
 from collections.abc import Iterator, Sequence
@@ -40,6 +41,7 @@ ADDRESSES = ("10.9.0.1", "10.9.0.2")
 UPSTREAMS = (*HOSTS, "HTTPBIN.org.", "httpbin.org.svc", *ADDRESSES)
 
 
+@functools.cache
 def documents(path: Path) -> Sequence[AnyResource]:
     return read(path.read_text().partition(SEPARATOR)[0], path.name, Scope("shop")).resources
 
@@ -176,7 +178,7 @@ endpoints: [{addresses: [10.7.0.1]}]
 
 
 @pytest.mark.parametrize("name", ["sidecar", "transparent", "gRPC"])
-@pytest.mark.parametrize("steps", [30, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("steps", [10, pytest.param(600, marks=pytest.mark.slow)])
 def test_random_peer_authentications_and_service_entries(name: str, steps: int) -> None:
     hosts = (*UPSTREAMS, "sliced")
     metadata = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import cache
 from itertools import groupby
 
 import pytest
@@ -30,6 +31,7 @@ def policies(payment: str, cart: str = "PERMISSIVE") -> Policies:
     )
 
 
+@cache
 def transports(served: Policies) -> str:
     """Describes what callers send to `payment`, and what its sidecar accepts."""
     translation = Translation(served, SHOP)

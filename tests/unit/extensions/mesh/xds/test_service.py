@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds import service as service_module
 from kvstore.extensions.mesh.xds.delta import DeltaSession
 from kvstore.model.names import InstanceName, ServiceName
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until_async
 from tests.unit.extensions.mesh.xds.client import Client, register, served
 from tests.unit.frontends.grpc.test_registry_users import Caller, two_services
@@ -46,7 +46,7 @@ async def connected(channel: object, token: str = "", node: str = NODE) -> Clien
     return client
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
@@ -88,7 +88,8 @@ def _refused(member: object) -> bool:
     return any(proxy.refused for proxy in member.api.parts.get(MeshComponents).proxies.local(None))  # type: ignore[attr-defined]
 
 
-@on_loop
+@pytest.mark.no_pauses("one client must ACK within a wait that the other lets expire")
+@in_real_time("uses grpcio")
 async def test_drain_waits_for_acks_from_xds_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         for number in (1, 2):
@@ -125,7 +126,7 @@ async def test_drain_waits_for_acks_from_xds_clients(tmp_path: Path) -> None:
         client.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         for number in (1, 2):
@@ -160,11 +161,15 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("instances", [1, 700], ids=["in one frame", "in several"])
-@on_loop
+@in_real_time("uses grpcio")
 async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instances: int) -> None:
     async with served(tmp_path) as member:
-        for number in range(instances):
-            await register(member, "payment", number, address=f"10.1.{number // 99}.{number % 99}")
+        await asyncio.gather(
+            *(
+                register(member, "payment", number, address=f"10.1.{number // 99}.{number % 99}")
+                for number in range(instances)
+            )
+        )
         client = await connected(member.channel)
         await until_async(lambda: followers(member)[0].has_acked(0))
         await register(member, "payment", 1_000, address="10.2.0.1")
@@ -179,7 +184,7 @@ async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instan
 
 
 @pytest.mark.patches
-@on_loop
+@in_real_time("uses grpcio")
 async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
@@ -215,7 +220,7 @@ def followers(member: Any) -> list[Any]:
     return list(member.registry.service.subscribers.proxies(ServiceName("shop", "payment")))
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
@@ -254,7 +259,7 @@ async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -
         cart.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
@@ -290,7 +295,7 @@ async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: 
         assert await client.end() == ("PERMISSION_DENIED", "etcdserver: permission denied")
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_inbound_configuration_requires_permission_to_register(tmp_path: Path) -> None:
     inbound = {"8080": {"listen": "127.0.0.1:18080", "to": "127.0.0.1:8080"}}
     async with served(tmp_path) as member:
@@ -319,7 +324,7 @@ async def test_inbound_configuration_requires_permission_to_register(tmp_path: P
         assert (await client.end())[0] == "PERMISSION_DENIED"
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) -> None:
     def content(response: Any) -> str:
         (found,) = response.resources
@@ -350,7 +355,7 @@ async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) ->
         client.cancel()
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_incompatible_package_fails_the_stream(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         with patch.object(service_module, "load", side_effect=TypeError("another protobuf")):
@@ -358,7 +363,7 @@ async def test_incompatible_package_fails_the_stream(tmp_path: Path) -> None:
     assert (code, text) == ("INTERNAL", "discovery: internal error: TypeError")
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_invalid_requests_close_the_stream_with_an_error(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         client = Client(member.channel)
@@ -390,7 +395,7 @@ async def test_invalid_requests_close_the_stream_with_an_error(tmp_path: Path) -
         assert await client.end() == ("UNAVAILABLE", "etcdserver: server stopped")
 
 
-@on_loop
+@in_real_time("uses grpcio")
 async def test_missing_package_error_explains_how_to_install_it(tmp_path: Path) -> None:
     async def missing(_module: str) -> None:
         raise ModuleNotFoundError("No module named 'envoy'", name="envoy")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gzip
 import time
 import zlib
@@ -15,6 +14,7 @@ from hpack import Encoder
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.compression import ENCODINGS, decompress
+from tests.support.event_loops import run_simulated
 from tests.support.http2_harness import Http2Harness
 from tests.unit.frontends.grpc.client import Client, create
 from tests.unit.frontends.grpc.conftest import Local
@@ -165,7 +165,7 @@ def test_decompression_is_spread_over_loop_iterations() -> None:
         await world.end()
         assert session.half_closes == 1
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 @pytest.mark.parametrize("encoding", COMPRESS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 import time
 from collections.abc import Callable, Iterator
 
@@ -479,13 +480,19 @@ def test_oversized_message_is_rejected_from_its_prefix(raw: Raw) -> None:
 
 def test_server_enforces_deadlines(harness: Harness, raw: Raw) -> None:
     begin = time.monotonic()
-    raw.begin(1, "Keep", grpc_timeout="100m")
-    raw.data(1, message(b""), end=True)
-    raw.begin(3, "Sleep", grpc_timeout="100m")
-    raw.data(3, message(b""), end=True)
-    raw.begin(5, "Reflect", grpc_timeout="100m")
-    raw.begin(7, "Count", grpc_timeout="100m")  # this request is never completed
-    raw.data(7, b"\0")
+
+    def headers(stream_id: int, name: str) -> bytes:
+        return raw.headers(stream_id, request_headers(name, grpc_timeout="100m"))
+
+    raw.send(  # at once, so that no deadline expires before its request has arrived
+        headers(1, "Keep"),
+        frame(frames.DATA, frames.END_STREAM, 1, message(b"")),
+        headers(3, "Sleep"),
+        frame(frames.DATA, frames.END_STREAM, 3, message(b"")),
+        headers(5, "Reflect"),
+        headers(7, "Count"),
+        frame(frames.DATA, 0, 7, b"\0"),  # this request is never completed
+    )
     ends = {}
     while len(ends) < 4:
         kind, _, stream_id, payload = raw.next()
@@ -967,6 +974,7 @@ def test_legitimate_pings_and_resets_are_not_throttled(harness: Harness, raw: Ra
     assert raw.is_alive()
 
 
+@pytest.mark.no_pauses("a send timeout is the only sign that the socket is full")
 def test_client_that_does_not_read_gets_backpressure(harness: Harness) -> None:
     """Once its responses fill the socket, its requests are not read, so server memory stays
     bounded."""
@@ -974,9 +982,10 @@ def test_client_that_does_not_read_gets_backpressure(harness: Harness) -> None:
         raw.window_update(0, 2**31 - 1 - 65_535)
         raw.call(1, b"1000000", "Large")
         raw.response(1)
-        # The kernel may buffer up to 32 MB for a reader.
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):  # the defaults hold up to 32 MB
+            raw.socket.setsockopt(socket.SOL_SOCKET, option, 2**18)
         padding = NeverIndexedHeaderTuple("padding", "x" * 4_000)
-        block = raw.encoder.encode([*request_headers("Large"), padding])
+        block = raw.encoder.encode([*request_headers("Large"), padding], huffman=False)
         raw.socket.settimeout(1.5)  # longer than occasional scheduling stalls
         sent = 0
         with contextlib.suppress(TimeoutError):

@@ -8,11 +8,11 @@ import pytest
 from hpack import Decoder, Encoder
 from hpack.exceptions import HPACKError
 from hpack.hpack import encode_integer
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 from kvstore.frontends.grpc.http2.headers import ZERO_TABLE_SIZE, Field, HeaderDecoder, encode
+from tests.support.properties import given_examples
 
 Fields = tuple[Field, ...]
 
@@ -45,26 +45,23 @@ values = st.sampled_from([b"", b"1", b"2", b"trailers", b"\xff\x00", b"v" * 900,
 lists = st.lists(st.tuples(names_, values, st.booleans()), max_size=6)
 
 
-@settings(max_examples=60, deadline=None)
-@given(
+@given_examples(
+    20,
+    100,
     st.lists(st.tuples(lists, st.booleans(), st.sampled_from([None, None, 0, 64, 1000, 4096]))),
-    st.data(),
 )
 def test_decodes_what_hpack_encodes(
-    blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool, int | None]], data: st.DataObject
+    blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool, int | None]],
 ) -> None:
     encoder, (ours, _) = Encoder(), decoder(10**6)
-    sent: list[bytes] = []
     for fields, huffman, size in blocks:
         if size is not None:
             encoder.header_table_size = size
         block = encoder.encode(fields, huffman=huffman)
         assert ours.read(block) == tuple((name, value) for name, value, _ in fields)
-        sent.append(block)
 
 
-@settings(max_examples=150, deadline=None)
-@given(st.lists(st.binary(max_size=40), max_size=8))
+@given_examples(60, 300, st.lists(st.binary(max_size=40), max_size=8))
 def test_accepts_only_what_hpack_accepts(blocks: list[bytes]) -> None:
     theirs, (ours, _) = Decoder(max_header_list_size=10**9), decoder(10**9)
     for block in blocks:
@@ -182,7 +179,7 @@ def test_bad_blocks_are_compression_errors(block: bytes) -> None:
     assert raised.value.code == ErrorCode.COMPRESSION_ERROR
 
 
-@given(st.lists(st.tuples(names_, values)))
+@given_examples(30, 100, st.lists(st.tuples(names_, values)))
 def test_encoded_blocks_decode_without_using_dynamic_table(fields: list[Field]) -> None:
     theirs = Decoder()
     theirs.max_header_list_size = 10**6

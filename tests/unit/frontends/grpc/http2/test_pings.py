@@ -83,7 +83,7 @@ def test_excessive_pings_cause_enhance_your_calm(server: Running, name: str | No
 def test_ping_after_each_response_is_allowed(server: Running, name: str) -> None:
     """Go clients do this to estimate bandwidth."""
     with Raw(server.target) as raw:
-        for number in range(50):
+        for number in range(4 * (1 + limits.PING_STRIKES)):
             raw.call(2 * number + 1, b"1", name)
             raw.response(2 * number + 1)
             assert raw.is_alive()
@@ -140,6 +140,7 @@ def ends(target: str, keepalive_ms: int) -> grpc.StatusCode | None:
         return code
 
 
+@pytest.mark.no_pauses("the intervals between pings are the subject")
 def test_grpc_client_is_disconnected_only_if_it_pings_too_often() -> None:
     with running(min_client_ping_ms=1_400) as server, ThreadPoolExecutor() as pool:
         impatient = pool.submit(ends, server.target, 1_000)

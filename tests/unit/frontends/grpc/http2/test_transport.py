@@ -20,7 +20,7 @@ from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.transport import Http2Transport
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import PATH, Raw, message
 from tests.unit.frontends.grpc.http2.server import Methods
 from tests.unit.frontends.grpc.serving import MAX_REQUEST_BYTES, LoopThread, has_uvloop
@@ -79,16 +79,12 @@ def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
     async def answer(future: grpc.Future) -> bool:
         held[0].reply(b"x")
         table.flush_responses()
-        deadline = time.monotonic() + 3
-        while not future.done() and time.monotonic() < deadline:
-            time.sleep(0.01)  # noqa: ASYNC251 - the turn goes on
-        return bool(future.done())
+        return until(future.done, "the response arrives while the loop is blocked", 1.5)
 
     try:
         with grpc.insecure_channel(thread.run(start())) as channel:
             future = channel.unary_unary("/t.T/Hold").future(b"", timeout=10)
-            while not held:
-                time.sleep(0.01)
+            until(lambda: held)
             assert thread.run(answer(future))
             assert future.result() == b"x"
     finally:
@@ -202,6 +198,7 @@ def test_wildcard_address_accepts_both_families() -> None:
 # Keepalive
 
 
+@pytest.mark.no_pauses("the client must acknowledge pings within the keepalive timeout")
 @pytest.mark.parametrize("uvloop", LOOPS)
 def test_unresponsive_client_is_pinged_and_then_disconnected(
     uvloop: bool, monkeypatch: pytest.MonkeyPatch
