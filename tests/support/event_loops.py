@@ -14,12 +14,14 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import wraps
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
 from kvstore.store.node import threads
 from kvstore.store.node.host import OsHost
+from kvstore.store.storage import lmdb_store
 
 T = TypeVar("T")
 Test = Callable[..., Coroutine[Any, Any, None]]
@@ -27,6 +29,8 @@ Test = Callable[..., Coroutine[Any, Any, None]]
 SIMULATED_LIMIT_S = 600.0
 REAL_LIMIT_S = 90.0
 """Shorter than pytest's timeout, whose traceback would not show where the test waits."""
+_ROUNDING_S = 1e-8
+"""Keeps a rounding error, which depends on the host's uptime, from making a timer early."""
 
 
 def on_loop(test: Test, limit_s: float = SIMULATED_LIMIT_S) -> Callable[..., None]:
@@ -104,7 +108,7 @@ class _Selector(selectors.DefaultSelector):
             return super().select(timeout)
         ready = super().select(0)
         if not ready:
-            self._loop.skip(timeout)
+            self._loop.skip(timeout + _ROUNDING_S)
         return ready
 
 
@@ -189,8 +193,23 @@ class _CountedJobs(SimpleQueue):
         super().put((job, on_done))
 
 
-# Unlike the worker's methods, this name can be replaced in the compiled build too.
+class _CountedExecutor(ThreadPoolExecutor):
+    """The thread of the store's long commits. Simulated time stands still during them."""
+
+    def submit(self, job: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        loop, before = asyncio._get_running_loop(), set(threading.enumerate())
+        future = super().submit(job, *args, **kwargs)
+        if isinstance(loop, SimulatedLoop):
+            loop._own_threads |= set(threading.enumerate()) - before
+            loop.jobs += 1
+            # The only thread runs this after the job's callbacks.
+            super().submit(loop.call_soon_threadsafe, loop._on_job_done, None)
+        return future
+
+
+# Unlike methods, these names can be replaced in the compiled build too.
 threads.SimpleQueue = _CountedJobs
+lmdb_store.ThreadPoolExecutor = _CountedExecutor
 
 
 class SimulatedHost(OsHost):

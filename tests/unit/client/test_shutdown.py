@@ -19,8 +19,8 @@ from kvstore.client.threads import Stream, close_channels
 from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry
 from tests.support.ports import free_ports
+from tests.support.sizes import sized
 from tests.support.time_limits import until
-from tests.unit.client.sizes import sized
 from tests.unit.frontends.grpc.conftest import Local
 
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.snapshots import SnapshotCheck, SnapshotTarget
 from kvstore.pb import rpc_pb2 as pb
-from tests.unit.client.sizes import for_examples
+from tests.support.sizes import for_examples
 
 DATABASE = bytes(range(256)) * 8
 WHOLE = DATABASE + hashlib.sha256(DATABASE).digest()

@@ -24,7 +24,7 @@ from kvstore.client.values import WatchFilter, range_result
 from kvstore.client.watching import WatchCursor
 from kvstore.errors import Code
 from kvstore.pb import kv_pb2, rpc_pb2
-from tests.unit.client.sizes import for_examples
+from tests.support.sizes import for_examples
 
 
 def message(revision: int = 0, events: tuple[int, ...] = (), **fields: Any) -> Any:

@@ -33,8 +33,8 @@ from kvstore.integrations.requests import ServiceAdapter
 from kvstore.integrations.services import Service
 from tests.support.clock import Clock, clock
 from tests.support.fake_registry import FakeRegistry
+from tests.support.sizes import sized
 from tests.support.time_limits import until
-from tests.unit.client.sizes import sized
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
 from tests.unit.integrations.test_http_clients import (

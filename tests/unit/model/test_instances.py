@@ -31,8 +31,8 @@ from kvstore.model.instances import (
     to_json,
 )
 from kvstore.model.names import InstanceName
+from tests.support.sizes import for_examples
 from tests.unit.model.checks.test_spec import CHECKS
-from tests.unit.sizes import sampled
 
 NAME = InstanceName("default", "payment", "payment-1")
 labels = st.text(ascii_lowercase + digits, min_size=1, max_size=8)
@@ -97,7 +97,7 @@ def instance(**fields: Any) -> Instance:
     return base._replace(**fields)
 
 
-@sampled(instances)
+@for_examples(30, 200, instances)
 def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     value = encode(given_)
     back = decode(value, NAME)
@@ -108,7 +108,7 @@ def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     assert encode(back) == value
 
 
-@sampled(instances)
+@for_examples(30, 200, instances)
 def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
     # Instances without rare fields use a different serialization path.
     plain = given_._replace(check=None, checks=(), extra={})

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from kvstore.model.instances import Instance, ValidationError, decode, encode
 from kvstore.model.names import InstanceName
 from kvstore.registry import catalog_entries, limits
+from tests.support.sizes import for_examples
 from tests.unit.model.test_instances import instance, instances
-from tests.unit.sizes import sampled
 
 
 def number(n: int, **fields: Any) -> Instance:
@@ -43,7 +43,7 @@ def test_equal_fields_are_shared() -> None:
     assert last.metadata is other.metadata
 
 
-@sampled(instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
+@for_examples(30, 200, instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
 def test_template_parsing_matches_decode(like: Instance, numbers: list[int]) -> None:
     for n in numbers:
         one = like._replace(id=f"i{n}", address=f"h{n}", lease=n)

@@ -19,8 +19,8 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.unit.registry.cluster import Observer, payment, registry_cluster
-from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, put
 
 

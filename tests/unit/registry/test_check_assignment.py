@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 
 from kvstore.model.names import InstanceName
 from kvstore.registry.health_checker import responsible
-from tests.unit.sizes import sampled
+from tests.support.sizes import for_examples
 
 MEMBERS = st.frozensets(st.integers(1, 2**64 - 1), max_size=7)
 NAMES = [InstanceName("default", "payment", f"payment-{n}") for n in range(300)]
 
 
-@sampled(MEMBERS, st.randoms(use_true_random=False))
+@for_examples(30, 200, MEMBERS, st.randoms(use_true_random=False))
 def test_member_order_does_not_matter(members: frozenset[int], r) -> None:  # type: ignore[no-untyped-def]
     shuffled = sorted(members)
     r.shuffle(shuffled)
@@ -24,7 +24,7 @@ def test_member_order_does_not_matter(members: frozenset[int], r) -> None:  # ty
         assert chosen in members if members else chosen == 0
 
 
-@sampled(MEMBERS.filter(lambda members: len(members) >= 2))
+@for_examples(30, 200, MEMBERS.filter(lambda members: len(members) >= 2))
 def test_only_the_leaving_members_instances_move(members: frozenset[int]) -> None:
     removed = min(members)
     for name in NAMES[:50]:

@@ -26,6 +26,7 @@ from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import SimulatedLoop, on_loop
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
@@ -37,7 +38,6 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, grant, keep_alive, put
 
 SLACK_S = 1.0

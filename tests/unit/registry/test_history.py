@@ -18,6 +18,7 @@ from kvstore.registry.history import History, PastService, _bucket
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind, StateView
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
     PAYMENT,
@@ -28,7 +29,6 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import put
 
 

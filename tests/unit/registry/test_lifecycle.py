@@ -10,8 +10,8 @@ from kvstore.model.instances import ISSUERS, Instance, Reason, Status
 from kvstore.model.registration import after_register
 from kvstore.registry import lifecycle
 from kvstore.registry.lifecycle import HeartbeatState, event_of
+from tests.support.sizes import for_examples
 from tests.unit.model.test_instances import instance, instances
-from tests.unit.sizes import sampled
 
 
 def test_registering_sets_the_times_and_the_reason() -> None:
@@ -20,7 +20,7 @@ def test_registering_sets_the_times_and_the_reason() -> None:
     assert new.status is Status.STARTING
 
 
-@sampled(instances)
+@for_examples(30, 200, instances)
 def test_registering_again_as_it_is_changes_nothing(before: Instance) -> None:
     alive = before._replace(silent=False, stale=False)
     assert after_register(alive, alive, 1) is alive
@@ -67,7 +67,7 @@ def test_missed_heartbeat_and_recovery(
     assert lifecycle.after_heartbeat_state(back, HeartbeatState.BEATING, 9999) is back
 
 
-@sampled(instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
+@for_examples(30, 200, instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
 def test_heartbeat_state_changes_no_other_fields(
     before: Instance, pulses: list[HeartbeatState]
 ) -> None:

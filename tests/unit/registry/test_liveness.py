@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
 from kvstore.registry.liveness import Liveness, TrackedLease
-from tests.unit.sizes import sampled
+from tests.support.sizes import for_examples
 
 ALL = 1 << 30
 
@@ -156,7 +156,7 @@ steps = st.lists(
 )
 
 
-@sampled(steps, quick=100, total=400)
+@for_examples(100, 400, steps)
 def test_table_agrees_with_reference_model(
     moves: list[tuple[str, int, int, int, bool]],
 ) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 from kvstore.registry.response_cache import ResponseCache
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
-from tests.unit.sizes import nightly
 
 
 def test_invalidation_removes_only_dependents() -> None:

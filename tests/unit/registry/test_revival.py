@@ -12,9 +12,9 @@ from kvstore import errors
 from kvstore.model.instances import Status
 from kvstore.registry import expiry
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import Observer, lagging, payment, registry_cluster
-from tests.unit.sizes import nightly
 
 
 def statuses(observer):

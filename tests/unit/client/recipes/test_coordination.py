@@ -16,10 +16,10 @@ from kvstore.client import (
     PreconditionError,
 )
 from tests.support.clock import Clock
+from tests.support.sizes import sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
-from tests.unit.client.sizes import sized
 
 
 def test_readers_share_and_writers_do_not(client: Any, other: Any, spawn: Spawn, name: str) -> None:

@@ -25,7 +25,7 @@ from kvstore.client.recipes import (
 )
 from kvstore.client.recipes.steps import RecipeGenerator
 from tests.support.recipe_actors import Actor, Store
-from tests.unit.client.sizes import for_examples
+from tests.support.sizes import for_examples
 
 CLIENTS = 6
 choices = st.lists(st.integers(0, 1 << 16), max_size=120)

@@ -18,10 +18,10 @@ from kvstore.client import (
 )
 from kvstore.client.recipes import divide
 from tests.support.clock import Clock
+from tests.support.sizes import for_examples, sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
-from tests.unit.client.sizes import for_examples, sized
 
 names = st.lists(st.binary(min_size=1, max_size=4), unique=True, max_size=20)
 

@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.client import LeaseLostError, PreconditionError
 from tests.support.clock import Clock
+from tests.support.sizes import sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind
 from tests.unit.client.recipes.waiting import notice_loss
-from tests.unit.client.sizes import sized
 
 QUEUES = ("queue", "locking_queue")
 

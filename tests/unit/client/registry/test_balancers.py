@@ -19,7 +19,7 @@ from kvstore.client.registry import (
     Weighted,
     ZoneAware,
 )
-from tests.unit.client.sizes import for_examples
+from tests.support.sizes import for_examples
 
 
 def instance(id: str, *, weight: int = 1, zone: str = "") -> Instance:

@@ -24,9 +24,9 @@ from kvstore.client.registry.limits import FAILOVER_SENDS_MAX, PROBE_INTERVAL_MA
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from kvstore.pb import mesh_pb2
 from tests.support.clock import Clock
+from tests.support.sizes import sized
 from tests.unit.client.registry.test_channels import instance, set_instances
 from tests.unit.client.registry.test_resilience import ResponseError, Rpc
-from tests.unit.client.sizes import sized
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "refused")
 RESET = ConnectionResetError()

@@ -33,7 +33,7 @@ from kvstore.client.registry import (
 )
 from tests.support.clock import Clock
 from tests.support.event_loops import run_simulated
-from tests.unit.client.sizes import for_examples
+from tests.support.sizes import for_examples
 
 
 def fail(outliers: Outliers, id: str, times: int) -> bool:

@@ -15,7 +15,7 @@ from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
-from tests.support.event_loops import in_real_time, on_loop
+from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, secured
@@ -39,7 +39,7 @@ def test_sorted_keys_match_a_set():
                 assert keys.under(prefix, separator, len(rests)) == sorted(expected)
 
 
-@in_real_time("its first write is committed in a thread")
+@on_loop
 async def test_changes_during_the_load_are_kept(tmp_path):
     rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]
     async with serving(tmp_path) as api:

@@ -21,7 +21,7 @@ from kvstore.store.node.stages import Stage, StageRecorder, TraceScope, current_
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.types import Entry, EntryKind
 from tests.support.event_loops import run_simulated
-from tests.support.properties import given_examples
+from tests.support.sizes import for_examples
 
 ENABLE = "--enable-distributed-tracing"
 HEADER = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -76,7 +76,7 @@ def test_the_caller_decides_before_the_rate(monkeypatch: pytest.MonkeyPatch) -> 
     assert 900 < sum(tenth.sample({}) is not None for _ in range(10_000)) < 1100
 
 
-@given_examples(
+@for_examples(
     30, 300, st.integers(0, len(HEADER)), st.integers(0, 2), st.text("0123fF-x", max_size=3)
 )
 def test_traceparent_is_parsed_like_the_sdk(at: int, removed: int, inserted: str) -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvstore.extensions.ui.service_list import summarize
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.registry.catalog import CatalogEntry
-from tests.support.properties import given_examples
+from tests.support.sizes import for_examples
 
 CHARS = st.sampled_from('ab"\\]}[{:,ü \n')
 STRINGS = st.text(CHARS | st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -33,7 +33,7 @@ FIELDS = st.fixed_dictionaries(
 )
 
 
-@given_examples(40, 400, FIELDS)
+@for_examples(40, 400, FIELDS)
 def test_partial_parse_agrees_with_full_parse(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
     value = encode(instance)

@@ -23,7 +23,7 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
-from tests.support.properties import given_examples
+from tests.support.sizes import for_examples
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 
 NAME = "payment.default.svc.kv.local"
@@ -48,7 +48,7 @@ labels = st.lists(st.binary(min_size=1, max_size=63), max_size=4)
 payloads = st.one_of(st.none(), st.integers(0, 65_535))
 
 
-@given_examples(
+@for_examples(
     50, 200, labels, st.integers(0, 65_535), payloads, st.integers(0, 0x3FF), st.booleans()
 )
 def test_fast_path_agrees_with_dnspython(
@@ -267,7 +267,7 @@ def test_services_over_1000_instances_are_divided_into_equal_pages() -> None:
     assert len(desk.query(NAME).answer[0]) == 525
 
 
-@given_examples(
+@for_examples(
     30,
     100,
     st.lists(

@@ -15,7 +15,7 @@ from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.bbolt_writer import BoltWriter, Record, in_memory
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError
-from tests.unit.sizes import nightly, sampled, seeds
+from tests.support.sizes import for_examples, nightly, seeds
 
 Buckets = dict[bytes, Sequence[Record]]
 
@@ -47,7 +47,7 @@ RECORDS = st.dictionaries(
 )
 
 
-@sampled(st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
+@for_examples(30, 200, st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
 def test_buckets_round_trip(tables: dict[bytes, dict[bytes, bytes]]) -> None:
     buckets: Buckets = {name: sorted(records.items()) for name, records in tables.items()}
     with TemporaryDirectory() as directory:

@@ -12,7 +12,7 @@ from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import Member
 from raft.messages import ForwardProposal
 from raft.types import ConfChangeKind
-from tests.unit.sizes import seeds
+from tests.support.sizes import seeds
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 

@@ -19,7 +19,7 @@ from kvstore.store.node.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from raft.messages import Message, ReadReply
 from raft.types import ConfChangeKind
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 

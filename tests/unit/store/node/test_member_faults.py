@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import run
-from tests.unit.sizes import seeds
+from tests.support.sizes import seeds
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 REGISTER = b"register"

@@ -25,9 +25,9 @@ from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support import time_limits
 from tests.support.event_loops import SimulatedLoop, in_real_time, on_loop
+from tests.support.sizes import nightly
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
-from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import (
     Nodes,
     forget_log,

@@ -14,8 +14,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
-from tests.unit.sizes import nightly
 from tests.unit.store.node.nodes import get, put, running
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import errors
 from raft.limits import INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 from tests.unit.store.node.cluster import Cluster, Peer
 
 SLACK_BYTES = 2 << 20

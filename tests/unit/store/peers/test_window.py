@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.store.peers.limits import ACK_BYTES, TARGET_DELAY_S, WINDOW_BYTES
 from kvstore.store.peers.window import Window
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 
 PACKET_BYTES = 1460
 

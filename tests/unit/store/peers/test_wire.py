@@ -15,7 +15,7 @@ from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello
 from kvstore.store.statemachine import Member
 from raft.messages import Append, to_wire
 from raft.types import Entry
-from tests.unit.sizes import sampled
+from tests.support.sizes import for_examples
 
 U64 = st.integers(0, (1 << 64) - 1)
 FIELDS = st.lists(U64 | st.binary(max_size=40) | st.text(max_size=10) | st.booleans(), max_size=4)
@@ -26,7 +26,9 @@ def read_all(reader: FrameReader, chunks: list[bytes]) -> list[tuple[int, list[A
     return [wire.unpack(packed) for chunk in chunks for packed in reader.feed(chunk)]
 
 
-@sampled(st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data())
+@for_examples(
+    30, 200, st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data()
+)
 def test_frames_round_trip_under_any_fragmentation(
     frames: list[tuple[FrameKind, list[Any]]], data: st.DataObject
 ) -> None:
@@ -62,7 +64,9 @@ def test_arbitrary_bytes_are_parsed_buffered_or_rejected(garbage: bytes) -> None
         pass
 
 
-@sampled(
+@for_examples(
+    30,
+    200,
     st.sampled_from([wire.read_hello, wire.read_cluster]),
     st.lists(
         st.none() | st.booleans() | st.floats() | FIELDS | st.dictionaries(st.integers(), st.text())
@@ -108,7 +112,7 @@ def test_invalid_payload_is_rejected(packed: bytes) -> None:
         wire.unpack(packed)
 
 
-@sampled(st.integers(1, 2), U64, U64, U64, URLS)
+@for_examples(30, 200, st.integers(1, 2), U64, U64, U64, URLS)
 def test_hello_round_trips(
     purpose: int, cluster_id: int, sender: int, target: int, urls: tuple[str, ...]
 ) -> None:
@@ -127,7 +131,9 @@ def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
         wire.read_hello([wire.MAGIC])
 
 
-@sampled(
+@for_examples(
+    30,
+    200,
     U64,
     st.lists(st.builds(Member, U64, st.text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
 )

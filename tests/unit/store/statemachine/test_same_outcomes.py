@@ -14,7 +14,7 @@ from kvstore.store.storage.store import Store
 from raft.types import Entry
 from tests.support.memory_store import MemoryStore
 from tests.support.servers import environment
-from tests.unit.sizes import seeds
+from tests.support.sizes import seeds
 from tests.unit.store.statemachine.kit import tiny_slices
 from tests.unit.store.statemachine.same_log import FIRST_FORM, MIXED, SEED, Log, hashed
 

@@ -18,7 +18,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 from tests.unit.store.storage.store_kit import TABLES, begin_file, fill, keys_of
 
 FORMATS = {0: 1, 1: 3}

@@ -15,7 +15,7 @@ from kvstore.store.storage.wal_format import parse_name
 from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_reader import decode_entries
 from raft.types import Entry
-from tests.unit.sizes import seeds
+from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 

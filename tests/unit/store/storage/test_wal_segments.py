@@ -10,7 +10,7 @@ from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import SizeMarks, Wal
 from kvstore.store.storage.wal_format import parse_name
 from raft.types import Entry, HardState
-from tests.unit.sizes import seeds
+from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 

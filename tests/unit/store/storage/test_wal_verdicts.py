@@ -21,7 +21,7 @@ from kvstore.store.storage.wal_format import (
     read_head,
 )
 from raft.types import Entry, EntryKind, HardState
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.watch import encoding
-from tests.unit.sizes import sampled
+from tests.support.sizes import for_examples
 from tests.unit.store.watch.model import decode, header
 
 IDS = st.one_of(st.integers(-3, 300), st.integers(-(1 << 63), (1 << 63) - 1))
@@ -64,7 +64,7 @@ def fields_of(events: list[kv_pb2.Event]) -> list[bytes]:
     ]
 
 
-@sampled(IDS, EVENTS)
+@for_examples(30, 200, IDS, EVENTS)
 def test_event_responses_match_generated_classes(watch_id: int, events: list[kv_pb2.Event]) -> None:
     response = encoding.event_responses(
         header(9), encoding.watch_id_field(watch_id), fields_of(events), None
@@ -75,7 +75,7 @@ def test_event_responses_match_generated_classes(watch_id: int, events: list[kv_
     assert response.size_bytes == expected.ByteSize()
 
 
-@sampled(IDS, EVENTS, st.integers(1, 900))
+@for_examples(30, 200, IDS, EVENTS, st.integers(1, 900))
 def test_fragments_carry_all_events_and_stay_below_the_limit(
     watch_id: int, events: list[kv_pb2.Event], split_bytes: int
 ) -> None:

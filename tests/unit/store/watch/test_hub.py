@@ -10,7 +10,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb import rpc_pb2
 from kvstore.store.watch import WatchHub, limits
-from tests.unit.sizes import nightly
+from tests.support.sizes import nightly
 from tests.unit.store.watch.model import (
     Change,
     ModelHistory,

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from kvstore.pb import rpc_pb2
 from kvstore.store.watch.index import RangeTree, WatcherIndex
 from kvstore.store.watch.watcher import Watcher
-from tests.unit.sizes import sampled
+from tests.support.sizes import for_examples
 from tests.unit.store.watch.model import pseudo_random
 
 KEYS = st.binary(min_size=1, max_size=3)
@@ -15,7 +15,7 @@ BOUNDED = st.tuples(KEYS, KEYS).filter(lambda pair: pair[0] < pair[1])
 ENDS = st.one_of(st.none(), st.just(b""), KEYS)
 
 
-@sampled(st.lists(BOUNDED, unique=True, max_size=40), st.data())
+@for_examples(30, 200, st.lists(BOUNDED, unique=True, max_size=40), st.data())
 def test_range_tree_matches_linear_search(
     ranges: list[tuple[bytes, bytes]], data: st.DataObject
 ) -> None:
@@ -57,7 +57,9 @@ def holds(each: Watcher, key: bytes) -> bool:
     return each.key <= key and (not each.end or key < each.end)
 
 
-@sampled(st.lists(st.tuples(KEYS, ENDS), max_size=30), st.lists(KEYS, max_size=8), st.data())
+@for_examples(
+    30, 200, st.lists(st.tuples(KEYS, ENDS), max_size=30), st.lists(KEYS, max_size=8), st.data()
+)
 def test_index_finds_exactly_the_watchers_of_a_key(
     ranges: list[tuple[bytes, bytes | None]], keys: list[bytes], data: st.DataObject
 ) -> None:

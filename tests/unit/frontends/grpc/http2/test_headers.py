@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 from kvstore.frontends.grpc.http2.headers import ZERO_TABLE_SIZE, Field, HeaderDecoder, encode
-from tests.support.properties import given_examples
+from tests.support.sizes import for_examples
 
 Fields = tuple[Field, ...]
 
@@ -45,7 +45,7 @@ values = st.sampled_from([b"", b"1", b"2", b"trailers", b"\xff\x00", b"v" * 900,
 lists = st.lists(st.tuples(names_, values, st.booleans()), max_size=6)
 
 
-@given_examples(
+@for_examples(
     20,
     100,
     st.lists(st.tuples(lists, st.booleans(), st.sampled_from([None, None, 0, 64, 1000, 4096]))),
@@ -61,7 +61,7 @@ def test_decodes_what_hpack_encodes(
         assert ours.read(block) == tuple((name, value) for name, value, _ in fields)
 
 
-@given_examples(60, 300, st.lists(st.binary(max_size=40), max_size=8))
+@for_examples(60, 300, st.lists(st.binary(max_size=40), max_size=8))
 def test_accepts_only_what_hpack_accepts(blocks: list[bytes]) -> None:
     theirs, (ours, _) = Decoder(max_header_list_size=10**9), decoder(10**9)
     for block in blocks:
@@ -179,7 +179,7 @@ def test_bad_blocks_are_compression_errors(block: bytes) -> None:
     assert raised.value.code == ErrorCode.COMPRESSION_ERROR
 
 
-@given_examples(30, 100, st.lists(st.tuples(names_, values)))
+@for_examples(30, 100, st.lists(st.tuples(names_, values)))
 def test_encoded_blocks_decode_without_using_dynamic_table(fields: list[Field]) -> None:
     theirs = Decoder()
     theirs.max_header_list_size = 10**6

@@ -20,15 +20,21 @@ def seeds(quick: int, total: int) -> list[Any]:
     return [*range(quick), *map(nightly, range(quick, total))]
 
 
-def sampled(
-    *strategies: SearchStrategy[Any], quick: int = 30, total: int = 200
+def sized(name: str, small: object, full: object) -> pytest.MarkDecorator:
+    """Parametrizes the argument `name`."""
+    return pytest.mark.parametrize(name, [small, nightly(full)])
+
+
+def for_examples(
+    small: int, full: int, /, *strategies: SearchStrategy[Any], **named: SearchStrategy[Any]
 ) -> Callable[[Callable[..., None]], Callable[[int], None]]:
-    """Like `given`, for examples that are expensive to draw. The test cannot use fixtures."""
+    """Like Hypothesis's `given`, with the number of examples in each case. The test cannot use
+    fixtures."""
 
     def decorate(test: Callable[..., None]) -> Callable[[int], None]:
-        @pytest.mark.parametrize("examples", [quick, nightly(total)])
+        @sized("examples", small, full)
         def run(examples: int) -> None:
-            settings(max_examples=examples)(given(*strategies)(test))()
+            settings(max_examples=examples)(given(*strategies, **named)(test))()
 
         return run
 
