@@ -21,6 +21,8 @@ KVSTORE = tuple(
     os.environ.get("KVSTORE_TEST_SERVER", f"{sys.executable} -m kvstore.cli.main serve").split()
 )
 READY = "ready to serve client requests"
+STABLE_LEADER = ("--election-timeout=3000",)
+"""Flags with which a stall of a second or two causes no election. Leases last at least 5 s."""
 
 
 @dataclass
