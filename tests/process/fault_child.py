@@ -14,6 +14,7 @@ lists. The parent prints the last line of each job, ["ended", exit code].
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
 import os
@@ -335,6 +336,8 @@ def run(job: dict[str, Any]) -> None:
 
 
 def main() -> None:
+    gc.freeze()  # or every job would copy the pages of all modules
+    gc.set_threshold(50_000)
     for line in sys.stdin:
         child = os.fork()
         if child == 0:

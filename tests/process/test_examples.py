@@ -13,6 +13,7 @@ What the examples print depends on timing, so longer tests of each one check tha
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -59,11 +60,11 @@ def name_of(path: Path) -> str:
     return str(path.relative_to(EXAMPLES))
 
 
-def run(*command: str | Path) -> str:
+def run(*command: str | Path, python: str | Path = sys.executable) -> str:
     """Runs an example to its end, and returns its output."""
     with subprocess.Popen(
         command,
-        env=environment(PYTHON=sys.executable),
+        env=environment(PYTHON=str(python)),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -83,14 +84,25 @@ def cluster() -> Iterator[TemporaryCluster]:
         yield started
 
 
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An interpreter whose `kvstore` commands are preloaded. The nightly tests use new ones."""
+    path = tmp_path_factory.mktemp("bin") / "python"
+    command = shlex.join([sys.executable, "-m", "tests.support.preloaded_python"])
+    path.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    path.chmod(0o755)
+    return path
+
+
 @pytest.mark.parametrize("path", DEMOS, ids=name_of)
-def test_a_demo_runs_to_its_end(path: Path, tmp_path: Path) -> None:
+def test_a_demo_runs_to_its_end(path: Path, python: Path, tmp_path: Path) -> None:
     envoy()
     for suffix in INTERPRETERS.keys() & {each.suffix for each in path.parent.iterdir()}:
         require(INTERPRETERS[suffix])
-    usage = run(path, "--help")
+    source = "".join(each.read_text() for each in path.parent.glob("*.py"))
     options = ("--quick", f"--base-port={BASE}", f"--directory={tmp_path}")
-    output = run(path, *(each for each in options if each.partition("=")[0] in usage))
+    known = re.findall(r'add_argument\(\s*"(--[\w-]+)', source)
+    output = run(path, *(it for it in options if it.partition("=")[0] in known), python=python)
     # A demo prints the errors of its commands and carries on.
     assert not re.search(r"^ *(Error|Usage):", output, re.MULTILINE), output
     assert processes_in(tmp_path) == []

@@ -128,6 +128,19 @@ def make_past(jobs: Forker, where: Path, damage: Damage) -> StartingState:
     raise AssertionError(f"{damage.__name__} never reached {sign}")
 
 
+@pytest.fixture(scope="module")
+def pasts(jobs: Forker, tmp_path_factory: pytest.TempPathFactory) -> Pasts:
+    where = tmp_path_factory.mktemp("pasts")
+    made: dict[Damage, StartingState] = {}
+
+    def past(damage: Damage) -> StartingState:
+        if damage not in made:
+            made[damage] = make_past(jobs, where, damage)
+        return made[damage]
+
+    return past
+
+
 def rounds(past: StartingState, per_point: int, rng: random.Random) -> Iterator[tuple[str, int]]:
     """Yields (fault point, hit number) pairs: the first hit and random later ones."""
     for name, count in past.passages.items():
@@ -150,6 +163,7 @@ def kill_and_compare(jobs: Forker, past: StartingState, where: Path, armed: str,
 
 def campaign(
     jobs: Forker,
+    pasts: Pasts,
     where: Path,
     per_point: dict[Damage, int],
     again: Collection[Damage] = (),
@@ -164,7 +178,7 @@ def campaign(
     seeds = itertools.count(1)
     rng = random.Random(7)
     for damage, each in per_point.items():
-        past = make_past(jobs, where, damage)
+        past = pasts(damage)
         before = set(kills)
         for name, passage in rounds(past, each, rng):
             if name not in points or (name in before and damage not in again):
@@ -199,23 +213,26 @@ def kinds(points: Collection[str]) -> set[str]:
     return {name.partition(".")[0] for name in points}
 
 
-def test_a_kill_at_one_point_of_each_kind(jobs: Forker, tmp_path: Path) -> None:
+def test_a_kill_at_one_point_of_each_kind(jobs: Forker, pasts: Pasts, tmp_path: Path) -> None:
     assert kinds(ONE_OF_EACH_KIND) == kinds(single_member_points())
-    pasts = dict.fromkeys((lived, nothing, lost_power), 1)
-    assert set(campaign(jobs, tmp_path, pasts, points=ONE_OF_EACH_KIND)) == ONE_OF_EACH_KIND
+    per_point = dict.fromkeys((lived, nothing, lost_power), 1)
+    kills = campaign(jobs, pasts, tmp_path, per_point, points=ONE_OF_EACH_KIND)
+    assert set(kills) == ONE_OF_EACH_KIND
 
 
 @pytest.mark.nightly
-def test_kill_at_each_point_of_a_single_member(jobs: Forker, tmp_path: Path) -> None:
-    pasts = dict.fromkeys((lived, nothing, lost_power, torn, cut_short), 1)
-    kills = campaign(jobs, tmp_path, pasts, again=(nothing,))
+def test_kill_at_each_point_of_a_single_member(jobs: Forker, pasts: Pasts, tmp_path: Path) -> None:
+    per_point = dict.fromkeys((lived, nothing, lost_power, torn, cut_short), 1)
+    kills = campaign(jobs, pasts, tmp_path, per_point, again=(nothing,))
     assert set(kills) == single_member_points()
 
 
 @pytest.mark.slow
-def test_kills_at_all_points_from_all_starting_conditions(jobs: Forker, tmp_path: Path) -> None:
-    pasts = {nothing: 1, lived: 3, lost_power: 1, torn: 1, cut_short: 1}
-    kills = campaign(jobs, tmp_path, pasts, again=PASTS)
+def test_kills_at_all_points_from_all_starting_conditions(
+    jobs: Forker, pasts: Pasts, tmp_path: Path
+) -> None:
+    per_point = {nothing: 1, lived: 3, lost_power: 1, torn: 1, cut_short: 1}
+    kills = campaign(jobs, pasts, tmp_path, per_point, again=PASTS)
     assert set(kills) == single_member_points()
     assert kills.total() >= 200
 
@@ -359,19 +376,6 @@ EXPECTED: dict[str, tuple[Damage, str]] = {
     **dict.fromkeys(("bootstrap.log_created", "snapshot.read_back"), (nothing, UNSTARTED)),
 }
 """The required reaction to an I/O error at each fault point."""
-
-
-@pytest.fixture(scope="module")
-def pasts(jobs: Forker, tmp_path_factory: pytest.TempPathFactory) -> Pasts:
-    where = tmp_path_factory.mktemp("pasts")
-    made: dict[Damage, StartingState] = {}
-
-    def past(damage: Damage) -> StartingState:
-        if damage not in made:
-            made[damage] = make_past(jobs, where, damage)
-        return made[damage]
-
-    return past
 
 
 EACH_CHANGE = {

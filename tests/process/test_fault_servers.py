@@ -22,6 +22,7 @@ from tests.process.fault_rounds import Forker, History, Pairs, forker
 from tests.support.power_loss import scramble_store, simulate_reboot, store_path
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -159,8 +160,7 @@ def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int
 def die(server: Server, drive: Drive, warm: Callable[[], bool]) -> None:
     """Triggers the fault once `warm` returns true, and waits for the server to exit."""
     with Rpc(server.endpoint, timeout_s=20) as rpc:
-        while server.running and not warm():
-            time.sleep(0.01)
+        until(lambda: warm() or not server.running, "the first writes")
         try:
             drive(rpc, server)
         except grpc.RpcError as error:
@@ -180,15 +180,14 @@ def test_servers_that_die_at_more_fault_points(jobs: Forker, tmp_path: Path) -> 
 # ---- disk errors ----
 
 
-@pytest.mark.parametrize("action", ["eio", "enospc"])
+@pytest.mark.parametrize("action", ["eio", pytest.param("enospc", marks=pytest.mark.nightly)])
 def test_single_failed_sync_stops_the_server(jobs: Forker, tmp_path: Path, action: str) -> None:
     """A second sync would succeed even though the data is lost, as after a real failure."""
     history = History()
-    with make_cluster(tmp_path) as cluster:
-        server = cluster.servers[0]
-        assert server.stop() == 0
-        server.variables = {VARIABLE: f"wal.before_sync={action}:40"}
-        server.start()
+    cluster = make_cluster(tmp_path)
+    (server,) = cluster.servers
+    server.variables = {VARIABLE: f"wal.before_sync={action}:40"}
+    with cluster:
         assert f"fault injection enabled by {VARIABLE}" in server.log()
         with Traffic(server, history, size_bytes=100, threads=3):
             assert server.wait(30) == ExitCode.DISK_FAILED

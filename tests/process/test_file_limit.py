@@ -7,7 +7,6 @@ import json
 import socket
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
+from tests.support.attacks import open_files
 from tests.support.builds import environment
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
@@ -34,8 +34,8 @@ def limited(files: int) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def idle(port: int, count: int, *, overflows: bool = False) -> Iterator[int]:
-    """Opens idle connections from distinct addresses and yields how many the server keeps."""
+def idle(port: int, count: int) -> Iterator[list[socket.socket]]:
+    """Opens idle connections from distinct addresses."""
     with contextlib.ExitStack() as opened:
         clients = []
         for number in range(count):
@@ -44,23 +44,14 @@ def idle(port: int, count: int, *, overflows: bool = False) -> Iterator[int]:
             opened.enter_context(each)
             with contextlib.suppress(ConnectionError):
                 each.sendall(HELLO)
-            each.setblocking(False)
             clients.append(each)
-        if overflows:
-            until(lambda: not all(map(stays, clients)), "the server closes a connection")
-        stayed, before = count, -1
-        while stayed != before:
-            time.sleep(0.3)
-            stayed, before = sum(map(stays, clients)), stayed
-        yield stayed
+        yield clients
 
 
-def stays(client: socket.socket) -> bool:
-    """Returns whether the connection is still open."""
+def is_served(client: socket.socket) -> bool:
+    """Returns whether the client port responds to the connection instead of closing it."""
     try:
-        return bool(client.recv(1, socket.MSG_DONTWAIT))
-    except BlockingIOError:
-        return True
+        return bool(client.recv(1))
     except ConnectionError:
         return False
 
@@ -83,13 +74,14 @@ def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None
         server.start()
         assert "open file limit is only 150" in server.log()
         assert health(server) == {"health": "true", "reason": ""}
+        files = open_files(server)
         with contextlib.ExitStack() as opened:
             rpc = opened.enter_context(Rpc(server.endpoint, timeout_s=30))
             rpc.call("KV", "Put", rpc_pb2.PutRequest(key=b"k"))  # establish the connection
-            stayed = opened.enter_context(idle(client, 150, overflows=True))
+            served = sum(map(is_served, opened.enter_context(idle(client, 150))))
             for port in (dns, consul, peer):
                 opened.enter_context(idle(port, 150))
-            assert 20 < stayed < 100
+            assert 20 < served < 100
             status = health(server)
             assert status["health"] == "true"
             assert "TOO MANY OPEN FILES" in status["reason"]
@@ -101,8 +93,9 @@ def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None
             assert server.running
         warnings = [line for line in server.log().splitlines() if "too many open files" in line]
         assert 1 <= len(warnings) <= 4, "logged once per listener type, not per connection"
-        with idle(client, 10) as stayed:
-            assert stayed == 10
+        until(lambda: open_files(server) <= files + 5, "the connections are closed")
+        with idle(client, 10) as clients:
+            assert all(map(is_served, clients))
         assert health(server)["reason"] == ""
     finally:
         server.kill()

@@ -17,10 +17,12 @@ import grpc
 import pytest
 
 from kvstore import errors
+from kvstore.client import Client
 from kvstore.errors import EtcdError
+from kvstore.pb import rpc_pb2
 from kvstore.server.exits import ExitCode
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.patches, pytest.mark.timeout(150)]
@@ -30,10 +32,16 @@ SERVER = (sys.executable, str(Path(__file__).with_name("hanging_server.py")), "s
 
 @contextmanager
 def cluster_of(directory: Path, size: int, **variables: str) -> Iterator[Cluster]:
-    cluster = make_cluster(directory, size=size, argv=SERVER)
-    for server in cluster.servers:
-        server.variables = {"HANG": str(flag(server)), **variables}
+    """Starts a cluster whose first member is the leader and can be made to hang."""
+    cluster = make_cluster(directory, size=size)
+    first = cluster.servers[0]
+    first.argv, first.variables = SERVER, {"HANG": str(flag(first)), **variables}
     with cluster:
+        with Client(cluster.endpoints) as client:
+            client.put("before", "x")
+            status = client.status(endpoint=first.endpoint)
+            if status.leader != status.header.member_id:
+                client.move_leader(status.header.member_id)
         yield cluster
 
 
@@ -81,15 +89,14 @@ def http_get(server: Server, path: str) -> tuple[int, str]:
 
 def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3) as cluster, ExitStack() as stack:
-        with Rpc(cluster.servers[0].endpoint) as any_member:
-            any_member.put("before", "x")
-            hung = leader_of(cluster, any_member)
+        hung = cluster.servers[0]
         one, two = (
             stack.enter_context(Rpc(server.endpoint))
             for server in cluster.servers
             if server is not hung
         )
         rpc = stack.enter_context(Rpc(hung.endpoint))
+        assert leader_of(cluster, one) is hung
         hangs = hang(hung)
         began = time.monotonic()
         one.put("via another member", "x")
@@ -115,29 +122,27 @@ def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
 def test_shutdown_with_a_hung_disk_is_timely_and_loses_nothing(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 1) as cluster:
         [server] = cluster.servers
-        with Rpc(server.endpoint, timeout_s=2) as rpc:
+        with Rpc(server.endpoint) as rpc:
             for number in range(20):
                 rpc.put(f"k{number}", "x")
-            hangs = hang(server)
+            hang(server)
             with pytest.raises(grpc.RpcError):
-                rpc.put("unknown", "x")
-            assert server.stop(timeout_s=25) == ExitCode.DISK_FAILED
-            assert "waiting for a WAL write" in server.log()
-            hangs.unlink()
-            server.start()
+                rpc.call("KV", "Put", rpc_pb2.PutRequest(key=b"unknown"), timeout_s=3)
+        assert server.stop(timeout_s=25) == ExitCode.DISK_FAILED
+        assert "waiting for a WAL write" in server.log()
+        server.argv = KVSTORE
+        server.start()
+        with Rpc(server.endpoint) as rpc:
             assert rpc.range("k", "l", count_only=True).count == 20
 
 
 def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
     """Otherwise clients would stay connected to a member that never responds."""
     with cluster_of(tmp_path, 3, MAX_CHECKS="4") as cluster:
-        with Rpc(cluster.servers[0].endpoint) as rpc:
-            rpc.put("before", "x")
-            hung = leader_of(cluster, rpc)
+        hung, other, _ = cluster.servers
         hang(hung, "loop")
         assert hung.wait(timeout_s=30) == ExitCode.DISK_FAILED
         assert "the event loop is blocked" in hung.log()
-        other = next(server for server in cluster.servers if server is not hung)
         with Rpc(other.endpoint) as rpc:
             until(lambda: put_error(rpc) is None, "the remaining members accept writes")
 

@@ -35,7 +35,7 @@ from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.xds_versions import SIDECAR
 
-pytestmark = [pytest.mark.process, pytest.mark.fresh]
+pytestmark = pytest.mark.process
 
 NODE = "shop/payment/1"
 
@@ -44,10 +44,12 @@ def differing(first: dict[str, str], *others: dict[str, str]) -> list[str]:
     return sorted({name for each in others for name, _ in each.items() ^ first.items()})
 
 
-@pytest.mark.parametrize("processes", [2, pytest.param(12, marks=pytest.mark.nightly)])
-def test_bytes_depend_on_neither_hash_seed_nor_order(processes: int) -> None:
+@pytest.mark.parametrize(
+    ("processes", "manifests"), [(2, "few"), pytest.param(12, "all", marks=pytest.mark.nightly)]
+)
+def test_bytes_depend_on_neither_hash_seed_nor_order(processes: int, manifests: str) -> None:
     def versions(seed: str) -> dict[str, str]:
-        command = [sys.executable, "-m", "tests.support.xds_versions", seed]
+        command = [sys.executable, "-m", "tests.support.xds_versions", seed, manifests]
         variables = environment(PYTHONHASHSEED=seed)
         return dict(json.loads(subprocess.check_output(command, env=variables, cwd=ROOT)))
 
@@ -117,8 +119,6 @@ def apply_policies(client: Client) -> None:
 
 def test_a_restarted_member_agrees_with_one_that_saw_every_change(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path, size=2)
-    for seed, server in enumerate(cluster.servers, 1):
-        server.variables["PYTHONHASHSEED"] = str(seed)
     running, restarted = cluster.servers
     with cluster, Client(running.endpoint) as client, subscription(running) as expected:
         for number in (9, 2, 7, 1):
@@ -132,6 +132,7 @@ def test_a_restarted_member_agrees_with_one_that_saw_every_change(tmp_path: Path
         # The same port names remain, but the oldest instance now has the other one.
         client.delete("/kvstore/services/shop/cart/8")
         restarted.stop()
+        restarted.variables["PYTHONHASHSEED"] = "2"  # a new interpreter, which hashes differently
         restarted.start()
         with subscription(restarted) as actual:
             try:

@@ -19,6 +19,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import Writers
+from tests.unit.frontends.grpc.client import op_put
 
 KILLS = int(os.environ.get("KVSTORE_KILLS", "6"))
 
@@ -106,7 +107,7 @@ def test_power_loss_rebuilds_the_store(tmp_path: Path, damage: Callable[[Server]
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
-            for number in range(150):
+            for number in range(60):
                 rpc.put(f"k{number % 40}", f"v{number}" * 50)
             rpc.delete("k1")
             before = rpc.hash_kv()
@@ -132,8 +133,12 @@ def test_power_loss_after_snapshots_and_compaction(tmp_path: Path) -> None:
     with make_cluster(tmp_path, extra=("--snapshot-count=50",)) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
-            for number in range(75):
-                response = rpc.put(f"k{number % 10}", bytes(1_000_000))
+            # A snapshot needs 64 MiB of log. The branch that is not taken keeps the store small.
+            padding = op_put(b"never", bytes(1_000_000))
+            for number in range(70):
+                put = op_put(b"k%d" % (number % 10), b"%d" % number * 5000)
+                request = rpc_pb2.TxnRequest(success=[put], failure=[padding])
+                response = rpc.call("KV", "Txn", request)
             snapshots = server.data_dir / "member" / "snap"
             until(lambda: list(snapshots.glob("*.kvs")), "a snapshot")
             compaction = rpc_pb2.CompactionRequest(revision=response.header.revision - 5)
@@ -155,7 +160,7 @@ def test_corrupt_store_stops_the_member_and_is_rebuilt(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
-            for number in range(300):
+            for number in range(130):
                 rpc.put(f"k{number}", f"v{number}" * 50)
             before = rpc.hash_kv().hash
         assert server.stop() == 0

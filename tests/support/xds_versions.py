@@ -1,7 +1,8 @@
 """Prints the version of every xDS resource of many configurations, as JSON.
 
-Usage: python -m tests.support.xds_versions SEED. The seed sets every order that differs between
-members: of manifests, services, instances, node metadata and requests.
+Usage: python -m tests.support.xds_versions SEED all|few. The seed sets every order that differs
+between members: of manifests, services, instances, node metadata and requests. `few` selects the
+manifests that set every field, and one set of random policies.
 """
 
 from __future__ import annotations
@@ -71,16 +72,17 @@ items:
 """Resources of different kinds with the same name and age."""
 
 
-def _manifests() -> Iterator[tuple[str, str]]:
+def _manifests(*, few: bool) -> Iterator[tuple[str, str]]:
     yield "namesakes", _NAMESAKES
-    for pattern in ("compat/every_*.yaml", "golden/mesh/*.yaml", "golden/gateway/*.yaml"):
+    golden = () if few else ("golden/mesh/*.yaml", "golden/gateway/*.yaml")
+    for pattern in ("compat/every_*.yaml", *golden):
         for path in sorted((ROOT / "tests").glob(pattern)):
             text = path.read_text().partition("\n# expected\n")[0].replace("FOLDER", "/etc")
             for port, word in enumerate(("EDGE_PORT", "EDGE_TCP", "EDGE_TLS"), 7000):
                 text = text.replace(word, str(port))
             yield f"{path.parent.name}/{path.name}", text
     layout = Layout(8080, 9090, 7000, 7001, 7002)
-    for seed in range(5):
+    for seed in range(1 if few else 5):
         items = [*Generator(seed, layout).resources, *layout.fixed_resources()]
         yield f"policies {seed}", json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
 
@@ -148,7 +150,7 @@ if __name__ == "__main__":
     order = int(sys.argv[1])
     versions = {
         f"{title}, {name}": version
-        for title, manifest in _shuffled(order, _manifests())
+        for title, manifest in _shuffled(order, _manifests(few=sys.argv[2] == "few"))
         for name, version in _versions(order, manifest)
     }
     json.dump(versions, sys.stdout)
