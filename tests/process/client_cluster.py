@@ -149,13 +149,13 @@ class Cluster:
 
 
 def cluster_fixture(
-    members: int, *, server: list[str] = SERVER
+    members: int, *flags: str, server: list[str] = SERVER
 ) -> Callable[..., Iterator[Cluster]]:
     """Returns a module-scoped fixture that provides a running cluster."""
 
     @pytest.fixture(scope="module", name="cluster")
     def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-        running = Cluster(tmp_path_factory.mktemp("cluster"), members, server=server)
+        running = Cluster(tmp_path_factory.mktemp("cluster"), members, *flags, server=server)
         try:
             running.start()
             yield running

@@ -111,11 +111,11 @@ def found(client: Client, service: str) -> list[Instance]:
 
 
 def await_status(client: Client, service: str, status: Status) -> Instance:
-    until(
-        lambda: [each.status for each in found(client, service)] == [status],
-        f"{service} {status}",
-    )
-    return found(client, service)[0]
+    def only_instance() -> Instance | None:
+        instances = found(client, service)
+        return instances[0] if [each.status for each in instances] == [status] else None
+
+    return until(only_instance, f"{service} {status}")
 
 
 def results(client: Client, service: str) -> dict[str, Status]:
@@ -339,8 +339,9 @@ def test_stop_with_agent_controls_whether_the_application_survives(
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_killed_agent_goes_down_after_ttl_and_expires_after_grace(
-    run: Run, client: Client, watching: Callable[..., Watcher], capsys: pytest.CaptureFixture[str]
+    run: Run, client: Client, watching: Callable[..., Watcher], rounds: int
 ) -> None:
     """The instance is DOWN within 1 s after the TTL, and removed within 1 s after the grace period.
 
@@ -349,7 +350,7 @@ def test_killed_agent_goes_down_after_ttl_and_expires_after_grace(
     ttl_s, grace_s, late_s = 2, 3, within_s(1)
     watcher = watching("crash")
     times = (f"--ttl={ttl_s}s", f"--grace={grace_s}s")
-    for round_ in range(3):
+    for round_ in range(rounds):
         watcher.received.clear()
         began = time.time()
         agent = run("--service=crash", f"--port={9100 + round_}", *times, "--", "sleep", "60")
@@ -359,11 +360,10 @@ def test_killed_agent_goes_down_after_ttl_and_expires_after_grace(
         agent.wait()
         killed = time.time()
         down, gone = watcher.when("unhealthy"), watcher.when("expired")
-        with capsys.disabled():
-            print(
-                f"\n  killed -9: DOWN after {down - killed:.2f} s, gone after {gone - killed:.2f} s"
-                f" (TTL {ttl_s} s, grace {grace_s} s, a heartbeat every {ttl_s / 3:.2f} s)"
-            )
+        print(
+            f"\n  killed -9: DOWN after {down - killed:.2f} s, gone after {gone - killed:.2f} s"
+            f" (TTL {ttl_s} s, grace {grace_s} s, a heartbeat every {ttl_s / 3:.2f} s)"
+        )
         assert began + ttl_s <= down <= killed + ttl_s + late_s
         # Not measured from `down`, which may have been delivered late on a busy host.
         assert began + ttl_s + grace_s <= gone <= killed + ttl_s + grace_s + late_s

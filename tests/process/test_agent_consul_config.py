@@ -41,7 +41,7 @@ service {
   ]
 }
 """
-WORKER = '{"services": [{"name": "worker", "check": {"ttl": "2s"}}, {"name": "plain", "port": 1}]}'
+WORKER = '{"services": [{"name": "worker", "check": {"ttl": "3s"}}, {"name": "plain", "port": 1}]}'
 EXTRA = 'check { id = "extra" name = "Extra" service_id = "plain" args = ["true"] interval = "1s" }'
 
 
@@ -121,7 +121,7 @@ def test_node_maintenance_outlasts_agents_and_checks_fail_with_their_agent(tmp_p
     )
     with make_cluster(tmp_path, extra=[f"--listen-consul=127.0.0.1:{port}"]) as cluster:
         until(lambda: is_listening(port), "the Consul API is open")
-        flags = (f"--consul-config={path}", "--drain=0s", "--ttl=2s", "--grace=1m")
+        flags = (f"--consul-config={path}", "--drain=0s", "--ttl=3s", "--grace=1m")
 
         def plain_is(status):
             with Client(cluster.endpoints) as client:
@@ -144,7 +144,7 @@ def test_node_maintenance_outlasts_agents_and_checks_fail_with_their_agent(tmp_p
 def test_a_reload_keeps_results_and_tags_and_a_restart_keeps_maintenance(site, tmp_path):
     port, start_agent = site
     directory = tmp_path / "consul.d"
-    worker = WORKER.replace('"2s"', '"1h"')
+    worker = WORKER.replace('"3s"', '"1h"')
     (directory / "worker.json").write_text(worker)
     expected = {**EXPECTED, "service:worker": "passing"}
     with start_agent() as agent:

@@ -50,7 +50,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 @pytest.fixture
 def service() -> Iterator[Service]:
     with Service() as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
         yield server
         server.shutdown()
@@ -76,7 +76,7 @@ def test_checks_fail_over_when_the_checking_member_dies(
                 address="127.0.0.1",
                 ports={"http": service.server_port},
                 ttl_s=TTL_S,
-                checks=(Check(HttpCheck("/"), interval_s=1.0, unhealthy_after=2),),
+                checks=(Check(HttpCheck("/"), interval_s=1.0, unhealthy_after=3),),
             )
             client.registry.register_instance(requested)
             until(lambda: len(service.request_times) >= 2, "the instance is being checked")

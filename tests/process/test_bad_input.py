@@ -29,7 +29,7 @@ from tests.support.attacks import (
     send_raw,
 )
 from tests.support.rpc import Rpc
-from tests.support.servers import Server, make_cluster
+from tests.support.servers import STABLE_LEADER, Server, make_cluster
 from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range, op_txn
@@ -187,11 +187,12 @@ def varint(number: int) -> bytes:
     return bytes((*low, number))
 
 
-def test_transactions_nested_too_deeply(rpc: Rpc) -> None:
+@pytest.mark.parametrize("deepest", [5000, pytest.param(100_000, marks=pytest.mark.nightly)])
+def test_transactions_nested_too_deeply(rpc: Rpc, deepest: int) -> None:
     """More than 128 levels exceed the operation limit; protobuf's own limit is 100 messages."""
     txn = rpc.channel.unary_unary("/etcdserverpb.KV/Txn")
     rpc.put("deep", "well")
-    for levels in (1, 10, 40, 46, 47, 48, 49, 50, 51, 127, 128, 1000, 100_000):
+    for levels in (1, 10, 40, 46, 47, 48, 49, 50, 51, 127, 128, 1000, deepest):
         try:
             txn(nested_txn(levels), timeout=10)
             assert levels <= 127
@@ -208,7 +209,7 @@ def test_huge_nested_transaction_does_not_fail_other_clients(server: Server, rpc
     They take seconds, which on a busy host can exceed the request timeout.
     """
     client = Client(rpc.channel)
-    side = 42 if os.environ.get(QUIET) else 24
+    side = 42 if os.environ.get(QUIET) else 14
     places = itertools.product(range(side), repeat=3)
     leaves = [op_put(b"%d/%d/%d" % place) for place in places]
     middle = [op_txn(success=leaves[i : i + side]) for i in range(0, len(leaves), side)]
@@ -217,7 +218,6 @@ def test_huge_nested_transaction_does_not_fail_other_clients(server: Server, rpc
         began = time.monotonic()
         client.txn(success=outer)
         took = time.monotonic() - began
-        time.sleep(1)
     print(f"{len(leaves)} puts in {took:.2f} s; slowest concurrent put {max(bystander.puts):.2f} s")
     # Concurrent writes are delayed, but must not fail.
     assert not bystander.failures
@@ -380,7 +380,7 @@ def assert_survives_garbage(server: Server, port: int) -> None:
             held += [send_raw(port, data) for _ in range(4)]
         for seed in range(20):
             held.append(send_raw(port, PREFACE + SETTINGS + garbage(100 + seed, 500)))
-        time.sleep(0.5)
+        bystander.wait_for_samples(10, timeout_s=TIMEOUT_S)
     assert not bystander.failures
     assert bystander.worst_p99_s() < BYSTANDER_P99_S
     for sock in held:
@@ -429,7 +429,7 @@ def test_rapid_resets_do_not_affect_other_clients(server: Server, rpc: Rpc) -> N
     memory = rss_mib(server)
     with Bystander(server.endpoint) as bystander:
         sock = send_raw(server.client_port, bytes(frames))
-        time.sleep(1)
+        bystander.wait_for_samples(20, timeout_s=TIMEOUT_S)
         if sock is not None:
             sock.close()
     assert not bystander.failures
@@ -459,7 +459,6 @@ def test_oversized_messages_do_not_affect_other_clients(
         with pytest.raises(grpc.RpcError) as raised:
             list(watch(iter([body]), timeout=TIMEOUT_S))
         assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, raised.value
-        time.sleep(0.5)
     assert not bystander.failures
     held_up_s = bystander.worst_p99_s()
     print(
@@ -478,7 +477,7 @@ def test_stalled_messages_do_not_affect_other_clients(server: Server, rpc: Rpc) 
     start += h2_frame(0, 0, 1, b"\0\x7f\xff\xff\xff" + bytes(10_000))
     held = [send_raw(server.client_port, start) for _ in range(100)]
     with Bystander(server.endpoint) as bystander:
-        time.sleep(1)
+        bystander.wait_for_samples(20, timeout_s=TIMEOUT_S)
     assert not bystander.failures
     assert bystander.worst_p99_s() < BYSTANDER_P99_S
     for sock in held:
@@ -487,7 +486,7 @@ def test_stalled_messages_do_not_affect_other_clients(server: Server, rpc: Rpc) 
 
 
 def test_every_member_returns_the_same_errors(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         for server in cluster.servers:
             with Rpc(server.endpoint) as rpc:
                 test_invalid_requests_return_etcd_errors(rpc)

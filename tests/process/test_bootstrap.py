@@ -14,7 +14,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.support import commits
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.servers import STABLE_LEADER, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 
@@ -75,7 +75,7 @@ def test_waiting_initial_member_is_live_and_names_the_missing_peers(tmp_path: Pa
 
 def test_disk_loss_plus_power_loss_loses_no_write(tmp_path: Path) -> None:
     """One member loses its disk, another one lags, and the up-to-date member returns last."""
-    with make_cluster(tmp_path, size=3) as cluster:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         until(lambda: all_have_run(cluster))
         leader = leader_of(cluster)
         ids = {member.name: member.ID for member in members(leader)}
@@ -99,7 +99,7 @@ def test_disk_loss_plus_power_loss_loses_no_write(tmp_path: Path) -> None:
 
 
 def test_leftover_force_new_cluster_flag_does_not_split_the_cluster(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         first, second, _ = cluster.servers
         with Rpc(second.endpoint) as rpc:
             rpc.put("k", "v")

@@ -8,7 +8,6 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -19,24 +18,13 @@ from kvstore.pb import rpc_pb2
 from tests.support.joining import add_learner, member_call
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.servers import STABLE_LEADER, Cluster, Server, make_cluster
+from tests.support.time_limits import until, within_s
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 MISSED = int(os.environ.get("KVSTORE_MISSED_WRITES", "2000"))
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + MISSED // 500)]
-
-
-async def put_with_retry(put: Any, request: bytes) -> None:
-    """Retries on UNAVAILABLE, because a busy host can briefly lose its leader."""
-    for _ in range(10):
-        try:
-            await put(request, timeout=10)
-            return
-        except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.UNAVAILABLE:
-                raise
-    raise AssertionError("no leader accepts writes")
 
 
 async def put_many(endpoint: str, count: int, *, in_flight: int = 128) -> None:
@@ -48,17 +36,18 @@ async def put_many(endpoint: str, count: int, *, in_flight: int = 128) -> None:
         async def worker() -> None:
             for number in numbers:
                 request = rpc_pb2.PutRequest(key=b"missed/%07d" % number, value=b"v" * 64)
-                await put_with_retry(put, request.SerializeToString())
+                await put(request.SerializeToString(), timeout=within_s(10))
 
         await asyncio.gather(*(worker() for _ in range(in_flight)))
 
 
-def test_member_that_missed_many_writes_catches_up(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster:
+@pytest.mark.parametrize("missed", [300, pytest.param(MISSED, marks=pytest.mark.nightly)])
+def test_member_that_missed_many_writes_catches_up(tmp_path: Path, missed: int) -> None:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         leader = leader_of(cluster)
         late = next(server for server in cluster.servers if server is not leader)
         late.kill()
-        asyncio.run(put_many(leader.endpoint, MISSED))
+        asyncio.run(put_many(leader.endpoint, missed))
         late.start(wait=False)
         began = time.monotonic()
         late.wait_ready(60)
@@ -66,12 +55,18 @@ def test_member_that_missed_many_writes_catches_up(tmp_path: Path) -> None:
         assert len(set(hashes)) == 1, hashes
         with Rpc(late.endpoint) as rpc:
             response = rpc.range("missed/", "missed0", count_only=True, serializable=True)
-        assert response.count == MISSED
-        print(f"\ncaught up with {MISSED} missed writes in {time.monotonic() - began:.1f} s")
+        assert response.count == missed
+        print(f"\ncaught up with {missed} missed writes in {time.monotonic() - began:.1f} s")
 
 
-def test_a_learner_joins_is_promoted_and_an_old_member_leaves_under_load(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster, Writers(cluster, count=2) as writers:
+@pytest.mark.parametrize("strict", ["false", pytest.param("true", marks=pytest.mark.nightly)])
+def test_a_learner_joins_is_promoted_and_an_old_member_leaves_under_load(
+    tmp_path: Path, strict: str
+) -> None:
+    """The strict check makes each change wait until the peers have been connected for 5 s."""
+    flags = (*STABLE_LEADER, f"--strict-reconfig-check={strict}")
+    with make_cluster(tmp_path, size=3, extra=flags) as cluster, Writers(cluster, 2) as writers:
+        until(lambda: len(writers.acked) > 10, "the first writes")
         leader = leader_of(cluster)
         client, peer, http = free_ports(3)
         url = f"http://127.0.0.1:{peer}"
@@ -86,6 +81,7 @@ def test_a_learner_joins_is_promoted_and_an_old_member_leaves_under_load(tmp_pat
             http_port=http,
             cluster=f"{cluster.servers[0].cluster},n4={url}",
             state="existing",
+            extra=flags,
         )
         cluster.servers.append(fourth)
         fourth.start(wait=False)
@@ -99,9 +95,7 @@ def test_a_learner_joins_is_promoted_and_an_old_member_leaves_under_load(tmp_pat
         assert "removed" in leaving.log()[-6000:]
         cluster.servers.remove(leaving)
         before = len(writers.acked)
-        writers.wait_success_after(time.monotonic())
-        time.sleep(1)
-        assert len(writers.acked) > before
+        until(lambda: len(writers.acked) > before + 10, "writes continue")
     assert_nothing_lost(cluster, writers)
 
 
@@ -128,8 +122,8 @@ def test_learner_logs_ready_after_catching_up(tmp_path: Path) -> None:
     """As in etcd, /readyz still reports to load balancers that it serves no clients."""
     with make_cluster(tmp_path, size=1) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
-            for number in range(300):
-                rpc.put(f"k{number}", "v" * 1000)
+            for number in range(100):
+                rpc.put(f"k{number}", "v" * 3000)
             revision = rpc.range("k").header.revision
         learner = add_learner(cluster)
         with Rpc(learner.endpoint) as rpc:

@@ -115,7 +115,7 @@ def test_signals_reach_the_command_under_a_lock(where: str, number: int, code: i
 
 
 def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
-    process = begin(where, "lock", "--ttl=2", "fleeting", "--", "bash", "-c", TRAPPED)
+    process = begin(where, "lock", "--ttl=4", "fleeting", "--", "bash", "-c", TRAPPED)
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
     lease = run(where, "lease", "list").splitlines()[-1]
@@ -186,7 +186,7 @@ def test_mirrored_leased_keys_expire_without_the_mirror(
         make_cluster(tmp_path) as other,
         Client(cluster.endpoints) as here,
         Client(other.endpoints) as there,
-        here.lease(2) as lease,
+        here.lease(3) as lease,
     ):
         here.put("leased/a", "1", lease=lease.id)
         here.put("leased/permanent", "1")
@@ -194,7 +194,7 @@ def test_mirrored_leased_keys_expire_without_the_mirror(
         until(lambda: there.get("leased/permanent"))
         here.put("leased/b", "2", lease=lease.id)
         until(lambda: there.get("leased/b"))
-        time.sleep(5)
+        time.sleep(5)  # longer than the TTL, so the mirror must renew its lease
         copied = there.get_prefix("leased/").kvs
         assert [bool(kv.lease) for kv in copied] == [True, True, False]
         # If the destination's lease is lost, as after a pause, its keys are copied again.
@@ -235,7 +235,7 @@ def test_mirror_without_leased_keys_skips_them(
 
 def test_check_perf_reports_a_verdict_and_cleans_up(where: str) -> None:
     """The measurements depend on the host, but the verdicts and exit code must match them."""
-    command = [*COMMAND, where, "check", "perf", "--duration=2s"]
+    command = [*COMMAND, where, "check", "perf", "--duration=1s"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=60)
     found = re.findall(r"^(PASS: )?.* ([\d.]+)(?:s| writes/s)$", done.stdout, re.MULTILINE)
     rate, slowest_s, spread_s = (float(figure) for _, figure in found)

@@ -15,7 +15,7 @@ from kvstore.client.registry import Instance
 from tests.support.builds import environment
 from tests.support.command import kvstore
 from tests.support.ports import free_ports
-from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
+from tests.support.servers import KVSTORE, STABLE_LEADER, Cluster, Server, make_cluster
 from tests.support.time_limits import until
 from tests.unit.extensions.backups.kit import write_keys
 
@@ -28,10 +28,10 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("old")
     with make_cluster(directory) as cluster:
         where = f"--endpoints={cluster.endpoints}"
-        lease = kvstore(where, "lease", "grant", "3600").split()[1]
-        for number in range(9):
-            kvstore(where, "put", f"key{number}", f"value{number}")
-        kvstore(where, "put", "leased", "x", f"--lease={lease}")
+        with Client(cluster.endpoints) as client:
+            for number in range(9):
+                client.put(f"key{number}", f"value{number}")
+            client.put("leased", "x", lease=client.lease_grant(3600).id)
         path = directory / "backup.db"
         output = kvstore(where, "snapshot", "save", str(path))
         assert output == f"Snapshot saved at {path}\n"
@@ -58,7 +58,7 @@ def restored(directory: Path, backup: Path, size: int, *more: str) -> Cluster:
             "--initial-cluster-token=second",
             *more,
         )
-        server.extra = ("--initial-cluster-token=second",)
+        server.extra = ("--initial-cluster-token=second", *STABLE_LEADER)
         servers.append(server)
     return Cluster(servers)
 
@@ -70,7 +70,7 @@ def hash_of(server: Server) -> int:
         return client.hash_kv().hash
 
 
-@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.nightly), 3])
 def test_restored_cluster_has_the_keys_and_accepts_writes(
     backup: Path, tmp_path: Path, size: int
 ) -> None:
@@ -164,7 +164,7 @@ def restore_in_place(server: Server, backup: Path) -> None:
 
 
 def test_member_that_missed_a_restore_is_rejected_with_instructions(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         *others, asleep = cluster.servers
         with Client([server.endpoint for server in others]) as client:
             client.put("k", "good")

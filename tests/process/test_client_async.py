@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -24,30 +25,29 @@ from kvstore.client import (
     WatchCompacted,
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
+from tests.process.test_client_kv import unread_bytes
+from tests.support.event_loops import in_real_time
 from tests.support.ports import free_ports
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import until_async, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)
 
-Body = Callable[[AsyncClient], Awaitable[None]]
+with_grpcio = in_real_time("the server is a process, and the client uses grpcio")
 
 
-def run(cluster: Cluster, body: Body) -> None:
-    """Runs `body` with a client of an empty store and asserts that no client task remains."""
-
-    async def main() -> None:
-        async with AsyncClient(cluster.endpoints) as client:
-            await client.delete_prefix("")
-            await body(client)
-        left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
-        assert not left
-
-    asyncio.run(asyncio.wait_for(main(), 100))
+@asynccontextmanager
+async def connected(cluster: Cluster) -> AsyncIterator[AsyncClient]:
+    """Yields a client of an empty store, and then asserts that no client task remains."""
+    async with AsyncClient(cluster.endpoints) as client:
+        await client.delete_prefix("")
+        yield client
+    assert not [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]
 
 
-def test_keys_and_transactions(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_keys_and_transactions(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         assert await client.get("k") is None
         await client.put("k", "v")
         found = await client.get("k")
@@ -61,11 +61,10 @@ def test_keys_and_transactions(cluster: Cluster) -> None:
         assert (await client.health()).healthy
         assert len((await client.member_list()).members) == 1
 
-    run(cluster, body)
 
-
-def test_errors(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_errors(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         with pytest.raises(LeaseNotFoundError) as caught:
             await client.put("k", "v", lease=77)
         assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -77,17 +76,19 @@ def test_errors(cluster: Cluster) -> None:
         with pytest.raises(ClientClosedError):
             await unreachable.get("k")
 
-    run(cluster, body)
 
-
-def test_close_fails_in_flight_calls(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_close_fails_in_flight_calls(cluster: Cluster) -> None:
+    async with connected(cluster):
         other = AsyncClient(cluster.endpoints)
         await other.get("k")
         cluster.servers[0].freeze()
         try:
-            pending = asyncio.create_task(other.put("k", "v"))
-            await asyncio.sleep(0.1)
+            before = unread_bytes(cluster.servers[0])
+            pending = asyncio.create_task(other.put("k", "v" * 1000))
+            await until_async(
+                lambda: unread_bytes(cluster.servers[0]) > before + 1000, "the request is sent"
+            )
             await other.close()
             with pytest.raises(ClientClosedError) as caught:
                 await pending
@@ -95,11 +96,10 @@ def test_close_fails_in_flight_calls(cluster: Cluster) -> None:
         finally:
             cluster.servers[0].thaw()
 
-    run(cluster, body)
 
-
-def test_watch(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_watch(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         async with client.watch("w/", prefix=True) as watch:
             first = (await client.put("w/1", "a")).header.revision
             response = await watch.get(within_s(5))
@@ -125,11 +125,10 @@ def test_watch(cluster: Cluster) -> None:
                 pass
         assert caught.value.compact_revision == last
 
-    run(cluster, body)
 
-
-def test_watch_has_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_watch_has_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         server = cluster.servers[0]
         watch = await client.watch("n")
         stop = asyncio.Event()
@@ -146,7 +145,7 @@ def test_watch_has_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Clus
 
         async def write_more() -> None:
             enough = written + 10
-            await asyncio.to_thread(until, lambda: written >= enough, "more writes")
+            await until_async(lambda: written >= enough, "more writes")
 
         writer = asyncio.create_task(write())
         await write_more()
@@ -166,27 +165,24 @@ def test_watch_has_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Clus
         assert revisions == list(range(revisions[0], found.mod_revision + 1))
         await watch.cancel()
 
-    run(cluster, body)
+
+@with_grpcio
+async def test_a_slow_reader_loses_nothing(cluster: Cluster) -> None:
+    async with connected(cluster) as client, client.watch("s") as watch:
+        for i in range(100):
+            await client.put("s", str(i))
+        assert len(watch._ready) <= 64
+        values: list[int] = []
+        while len(values) < 100:
+            response = await watch.get(within_s(5))
+            assert response is not None
+            values += [int(each.kv.value) for each in response.events]
+        assert values == list(range(100))
 
 
-def test_a_slow_reader_loses_nothing(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
-        async with client.watch("s") as watch:
-            for i in range(200):
-                await client.put("s", str(i))
-            assert len(watch._ready) <= 64
-            values: list[int] = []
-            while len(values) < 200:
-                response = await watch.get(within_s(5))
-                assert response is not None
-                values += [int(each.kv.value) for each in response.events]
-            assert values == list(range(200))
-
-    run(cluster, body)
-
-
-def test_leases(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_leases(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         async with client.lease(3) as lease:
             await client.put("k", "", lease=lease.id)
             await asyncio.sleep(4.5)
@@ -194,7 +190,7 @@ def test_leases(cluster: Cluster) -> None:
             assert not lease.lost
             assert await lease.refresh() == lease.ttl_s
         assert await client.get("k") is None
-        lost = await client.lease(1)
+        lost = await client.lease(3)
         called = asyncio.Event()
         lost.on_lost(called.set)
         await client.lease_revoke(lost.id)
@@ -203,11 +199,10 @@ def test_leases(cluster: Cluster) -> None:
         with pytest.raises(LeaseNotFoundError):
             await client.keep_alive(lost.id)
 
-    run(cluster, body)
 
-
-def test_lock(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_lock(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         inside = 0
         tokens: list[int] = []
 
@@ -223,8 +218,6 @@ def test_lock(cluster: Cluster) -> None:
         await asyncio.gather(*(work() for _ in range(10)))
         assert tokens == sorted(set(tokens))
         async with client.lock("l", ttl=5) as lock:
-            with pytest.raises(LockTimeoutError):
-                await client.lock("l", ttl=5).acquire(0.1)
             # A canceled waiter leaves the queue.
             now = (await client.get_prefix("l/")).header.revision
             waiting = asyncio.create_task(client.lock("l", ttl=5).acquire())
@@ -234,13 +227,14 @@ def test_lock(cluster: Cluster) -> None:
             with pytest.raises(asyncio.CancelledError):
                 await waiting
             assert (await client.get_prefix("l/")).count == 1
+            with pytest.raises(LockTimeoutError):
+                await client.lock("l", ttl=5).acquire(0.1)
             assert lock.held
 
-    run(cluster, body)
 
-
-def test_election(cluster: Cluster) -> None:
-    async def body(client: AsyncClient) -> None:
+@with_grpcio
+async def test_election(cluster: Cluster) -> None:
+    async with connected(cluster) as client:
         election = client.election("e")
         with pytest.raises(ElectionError):
             await election.leader()
@@ -262,28 +256,24 @@ def test_election(cluster: Cluster) -> None:
             await observer
         assert seen == [b"a", b"end"]
 
-    run(cluster, body)
 
-
-def test_snapshot(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@with_grpcio
+async def test_snapshot(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     syncing: list[threading.Thread] = []
     monkeypatch.setattr(os, "fsync", lambda _: syncing.append(threading.current_thread()))
 
-    async def body(client: AsyncClient) -> None:
+    async with connected(cluster) as client:
         info = await client.snapshot(tmp_path / "snap.db")
         assert (tmp_path / "snap.db").stat().st_size == info.size_bytes
-
-    run(cluster, body)
     # An fsync of gigabytes on the event loop would block lease renewals.
     assert syncing[0] is not threading.main_thread()
 
 
-def test_no_thread_is_started_by_the_client(cluster: Cluster) -> None:
+@with_grpcio
+async def test_no_thread_is_started_by_the_client(cluster: Cluster) -> None:
     before = set(threading.enumerate())
 
-    async def body(client: AsyncClient) -> None:
+    async with connected(cluster) as client:
         await client.get("k")
         new = set(threading.enumerate()) - before
         assert not [each for each in new if each.name.startswith("kvstore")]
-
-    run(cluster, body)

@@ -21,11 +21,12 @@ from kvstore.client import (
     UnavailableError,
 )
 from tests.process.client_cluster import SERVER, Cluster, cluster_fixture
+from tests.support.servers import STABLE_LEADER
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 
 pytestmark = pytest.mark.process
-cluster = cluster_fixture(3)
+cluster = cluster_fixture(3, *STABLE_LEADER)
 
 
 @pytest.fixture

@@ -68,11 +68,11 @@ def test_keys_live_while_their_lease_is_kept_alive(client: Client) -> None:
 
 
 def test_a_revoked_lease_is_reported_lost(client: Client) -> None:
-    lease = client.lease(SHORT_S)
+    lease = client.lease(KEPT_S)
     called = threading.Event()
     lease.on_lost(called.set)
     client.lease_revoke(lease.id)
-    assert lease.wait_lost(within_s(SHORT_S))
+    assert lease.wait_lost(within_s(KEPT_S))
     assert called.wait(within_s(1))
     assert lease.lost
     assert lease.remaining_s() == 0

@@ -63,11 +63,13 @@ def test_try_and_timeout_leave_nothing_behind(client: Client) -> None:
         assert held.held
         assert held.key == b"l/%x" % held.lease.id
         leases = set(client.leases().ids)
-        assert not client.lock("l", ttl=5).try_acquire()
+        assert not client.lock("l", ttl=600).try_acquire()
+        assert set(client.leases().ids) <= leases
         with pytest.raises(LockTimeoutError):
-            client.lock("l", ttl=5).acquire(timeout=0.2)
+            client.lock("l", ttl=600).acquire(timeout=2)
+        # The cleanup continues in the background if the server is slow.
+        until(lambda: set(client.leases().ids) <= leases, "the waiter's lease is revoked")
         assert client.get_prefix("l/").count == 1
-        assert set(client.leases().ids) == leases
         assert client.txn().when(held.guard()).then(Put("guarded", "yes")).commit().succeeded
         with pytest.raises(KvError):
             held.acquire()
@@ -90,9 +92,9 @@ def test_lock_does_not_revoke_a_caller_supplied_lease(client: Client) -> None:
 
 
 def test_losing_the_lease_loses_the_lock(client: Client) -> None:
-    with client.lock("l", ttl=2) as lock:
+    with client.lock("l", ttl=4) as lock:
         client.lease_revoke(lock.lease.id)
-        assert client.lock("l", ttl=2).try_acquire()
+        assert client.lock("l", ttl=4).try_acquire()
         assert lock.lease.wait_lost(within_s(2))
         assert lock.lost
         assert not lock.held
@@ -180,6 +182,7 @@ def test_leadership_passes_to_the_next_candidate(client: Client) -> None:
     until(lambda: len(observed) == 2)
     with pytest.raises(LockTimeoutError):
         election.campaign("late", ttl=5, timeout=0.1)
+    until(lambda: client.get_prefix("e/").count == 1, "the late candidate has left")
     won: list[int] = []
     second = threading.Thread(target=lambda: won.append(election.campaign("second", ttl=5).token))
     second.start()

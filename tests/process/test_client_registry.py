@@ -27,7 +27,8 @@ from kvstore.client.registry import (
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT, environment
-from tests.support.time_limits import until, within_s
+from tests.support.event_loops import in_real_time
+from tests.support.time_limits import until, until_async, within_s
 
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(3)
@@ -111,7 +112,7 @@ SILENT = """
 import os, signal, sys
 from kvstore.client import Client
 client = Client(sys.argv[1])
-client.registry.register("mortal", id="m", port=1, ttl=1, grace=1)
+client.registry.register("mortal", id="m", port=1, ttl=1, grace=3)
 print("up", flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
@@ -167,27 +168,25 @@ def test_resolver_survives_the_loss_of_its_member(cluster: Cluster) -> None:
                 cluster.wait_ready()
 
 
-def test_asyncio(cluster: Cluster) -> None:
-    async def main() -> None:
-        async with (
-            AsyncClient(cluster.endpoints) as client,
-            client.registry.resolver("pay") as resolver,
-        ):
-            await resolver.wait_ready(within_s(5))
-            async with client.registry.register("pay", port=8080, ttl=3) as registration:
-                await asyncio.to_thread(until, resolver.instances)
-                await asyncio.sleep(4.5)  # longer than the TTL, so heartbeats are required
-                assert [each.id for each in resolver.instances()] == [registration.id]
-                await registration.set_status(Status.DRAINING)
-                await asyncio.to_thread(until, lambda: not resolver.instances())
-                await registration.set_status(Status.UP)
-                await asyncio.to_thread(until, resolver.instances)
-                done = await registration.deregister(wait=5)
-                assert done.acknowledged is not None
-                assert done.acknowledged.everyone
-                assert not resolver.instances()
-
-    asyncio.run(asyncio.wait_for(main(), 100))
+@in_real_time("the servers are processes, and the client uses grpcio")
+async def test_asyncio(cluster: Cluster) -> None:
+    async with (
+        AsyncClient(cluster.endpoints) as client,
+        client.registry.resolver("pay") as resolver,
+    ):
+        await resolver.wait_ready(within_s(5))
+        async with client.registry.register("pay", port=8080, ttl=3) as registration:
+            await until_async(resolver.instances)
+            await asyncio.sleep(4.5)  # longer than the TTL, so heartbeats are required
+            assert [each.id for each in resolver.instances()] == [registration.id]
+            await registration.set_status(Status.DRAINING)
+            await until_async(lambda: not resolver.instances())
+            await registration.set_status(Status.UP)
+            await until_async(resolver.instances)
+            done = await registration.deregister(wait=5)
+            assert done.acknowledged is not None
+            assert done.acknowledged.everyone
+            assert not resolver.instances()
 
 
 def test_the_example_runs(cluster: Cluster) -> None:

@@ -22,7 +22,7 @@ from tests.support.time_limits import failure, within_s
 from tests.support.tools import require
 
 pytestmark = pytest.mark.process
-cluster = cluster_fixture(1, server=ETCD)
+cluster = cluster_fixture(1, "--bcrypt-cost=4", server=ETCD)
 
 
 @pytest.fixture

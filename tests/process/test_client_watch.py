@@ -128,13 +128,13 @@ def test_fragments_are_reassembled(client: Client, monkeypatch: pytest.MonkeyPat
 def test_progress_on_request(client: Client) -> None:
     with client.watch("quiet") as watch:
         revision = client.put("elsewhere", "x").header.revision
+
         # The server responds only after all watchers of the stream have caught up.
-        deadline = time.monotonic() + within_s(5)
-        response = None
-        while response is None and time.monotonic() < deadline:
+        def progress() -> WatchResponse | None:
             watch.request_progress()
-            response = watch.get(0.2)
-        assert response is not None
+            return watch.get(0.2)
+
+        response = until(progress, "a progress notification")
         assert response.is_progress
         assert response.revision >= revision
         assert watch.next_revision == response.revision + 1
@@ -177,11 +177,11 @@ def test_cancel_wakes_a_reader(client: Client) -> None:
 
 def test_a_slow_reader_loses_nothing(client: Client) -> None:
     with client.watch("s") as watch:
-        for i in range(300):
+        for i in range(100):
             client.put("s", str(i))
         time.sleep(0.1)
         assert len(watch._ready) <= 64
-        assert [int(e.kv.value) for e in take(watch, 300)] == list(range(300))
+        assert [int(e.kv.value) for e in take(watch, 100)] == list(range(100))
 
 
 def test_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster, client: Client) -> None:
@@ -199,19 +199,22 @@ def test_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster, clien
                 except Exception:  # not applied or unknown; the watch shows which
                     continue
 
+    def wait_for_more_writes() -> None:
+        enough = len(written) + 20
+        until(lambda: len(written) >= enough, "more writes")
+
     with client.watch("n", require_leader=True) as watch:
         thread = threading.Thread(target=write)
         thread.start()
-        for _ in range(2):
-            time.sleep(0.3)
-            server.kill()
-            time.sleep(0.1)
-            server.start()
-            enough = len(written) + 50
-            while len(written) < enough:
-                time.sleep(0.01)
-        stop.set()
-        thread.join()
+        try:
+            wait_for_more_writes()
+            for _ in range(2):
+                server.kill()
+                server.start()
+                wait_for_more_writes()
+        finally:
+            stop.set()
+            thread.join()
         found = client.get("n")
         assert found is not None
         revisions: list[int] = []

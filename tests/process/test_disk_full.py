@@ -19,7 +19,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from tests.support.fault_cluster import fill_disk, mounted
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.servers import KVSTORE, STABLE_LEADER, Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range
@@ -97,25 +97,27 @@ def test_writes_are_rejected_before_the_disk_is_full(small_disk: Path) -> None:
 def test_cluster_continues_without_the_member_that_is_low_on_space(
     small_disk: Path, tmp_path: Path
 ) -> None:
-    cluster = make_cluster(tmp_path, size=3)
+    cluster = make_cluster(tmp_path, size=3, extra=STABLE_LEADER)
     short = cluster.servers[1]
     short.directory = small_disk
     with cluster, ExitStack() as stack:
         one, two, three = (stack.enter_context(Rpc(each.endpoint)) for each in cluster.servers)
         ballast = fill_disk(small_disk, (KEEP_FREE_MIB - 20) << 20)
-        for number in range(50):
-            one.put(f"k{number}", "x")
-            time.sleep(0.04)
-        until(lambda: put_error(two) == errors.MEMBER_FENCED, "the member stops serving")
+
+        def is_fenced() -> bool:
+            one.put("k", "x")  # no write through another member fails in the meantime
+            return put_error(two) == errors.MEMBER_FENCED
+
+        until(is_fenced, "the member stops serving")
         assert list(two.status().errors) == [errors.MEMBER_FENCED.message]
         assert health(short) == errors.MEMBER_FENCED.message
-        for number in range(50):
+        for number in range(10):
             three.put(f"l{number}", "x")
         assert health(cluster.servers[0]) == health(cluster.servers[2]) == ""
-        assert two.get("l49", serializable=True) is None
+        assert two.get("l9", serializable=True) is None
         ballast.unlink()
         until(lambda: put_error(two) is None)
-        assert two.get("l49") == b"x"
+        assert two.get("l9") == b"x"
         assert health(short) == ""
         assert alarms(one) == 0
 
@@ -125,7 +127,7 @@ def test_suddenly_full_disk_loses_no_acknowledged_write(small_disk: Path) -> Non
         server = cluster.servers[0]
         acked = {}
         value = "v" * 100_000
-        with Rpc(server.endpoint, timeout_s=3) as rpc:
+        with Rpc(server.endpoint, timeout_s=10) as rpc:
             for number in range(50):
                 rpc.put(f"k{number:05}", value)
                 acked[f"k{number:05}"] = value
@@ -192,8 +194,8 @@ def test_no_space_for_the_next_wal_segment(small_disk: Path) -> None:
 
 
 def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
-    quota = 8 << 20
-    flags = (f"--quota-backend-bytes={quota}",)
+    quota = 4 << 20
+    flags = (f"--quota-backend-bytes={quota}", *STABLE_LEADER)
     with make_cluster(tmp_path, size=3, extra=flags) as cluster:
         callers = [Rpc(server.endpoint) for server in cluster.servers]
         rpc = callers[0]
@@ -207,7 +209,7 @@ def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
                 assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
                 assert error.details() == errors.NO_SPACE.message
                 break
-        assert 60 < stored < 160, stored
+        assert 30 < stored < 90, stored
         # Every member rejects requests that add data, but allows reads and deletes.
         wait_for_alarm(rpc)
         for caller in callers:

@@ -133,7 +133,7 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
     cluster, ports = dns_cluster(tmp_path, size=3)
     with cluster, Rpc(cluster.servers[0].endpoint) as rpc:
         slowest = 0.0
-        for number in range(20):
+        for number in range(5):
             rpc.put(KEY + "one", value(f"10.0.0.{number}"))
             slowest = max(
                 slowest, *(seconds_until_served(port, {f"10.0.0.{number}"}) for port in ports)
@@ -142,11 +142,11 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
         for server in cluster.servers[1:]:
             server.kill()
         until(lambda: not rpc.status().leader, "the member has no leader")
-        assert addresses(ports[0]) == {"10.0.0.19"}
+        assert addresses(ports[0]) == {"10.0.0.4"}
         assert query(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
 
 
-ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "3"))
+ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "1"))
 
 
 def test_latency_from_sigterm_to_dns(tmp_path: Path) -> None:

@@ -22,11 +22,13 @@ MEDIAN_S, WORST_S = within_s(1.0), within_s(4.0)
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 12 * KILLS)]
 
 
-def test_killed_leaders_lose_no_acknowledged_write(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", [1, pytest.param(KILLS, marks=pytest.mark.nightly)])
+def test_killed_leaders_lose_no_acknowledged_write(tmp_path: Path, kills: int) -> None:
     gaps = []
     with make_cluster(tmp_path, size=3) as cluster:
         with Writers(cluster) as writers:
-            for _ in range(KILLS):
+            until(lambda: len(writers.acked) >= WRITES, "the first writes")
+            for _ in range(kills):
                 writers.wait_success_after(time.monotonic())
                 leader = leader_of(cluster)
                 leader.kill()
@@ -44,7 +46,7 @@ def test_killed_leaders_lose_no_acknowledged_write(tmp_path: Path) -> None:
     assert not lost, f"{len(lost)} of {len(writers.acked)} acknowledged writes are missing"
     median, worst = statistics.median(gaps), max(gaps)
     print(
-        f"\n{KILLS} kills, {len(writers.acked)} writes acknowledged, none lost; "
+        f"\n{kills} kills, {len(writers.acked)} writes acknowledged, none lost; "
         f"writes succeed again after {median:.2f} s (median), {worst:.2f} s (worst)"
     )
     assert median <= MEDIAN_S, gaps

@@ -25,9 +25,9 @@ from tests.support.time_limits import until
 pytestmark = pytest.mark.process
 
 
-def http_ok(port: int, path: str, body: bytes | None = None) -> bool:
+def http_ok(port: int, path: str, body: bytes | None = None, timeout_s: float = 2) -> bool:
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", body, timeout=2):
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", body, timeout=timeout_s):
             return True
     except urllib.error.HTTPError as error:
         error.close()
@@ -36,19 +36,19 @@ def http_ok(port: int, path: str, body: bytes | None = None) -> bool:
         return False
 
 
-def grpc_responds(endpoint: str, method: str) -> bool:
+def grpc_responds(endpoint: str, method: str, timeout_s: float = 5) -> bool:
     """Whether the request reaches the method, even if the method rejects an empty request."""
     with grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)]) as channel:
         try:
-            next(channel.stream_stream(method)(iter([b""]), timeout=2), None)
+            next(channel.stream_stream(method)(iter([b""]), timeout=timeout_s), None)
         except grpc.RpcError as error:
             return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
 
 
-def dns_responds(port: int, send: Callable[..., object]) -> bool:
+def dns_responds(port: int, send: Callable[..., object], timeout_s: float = 0.3) -> bool:
     try:
-        send(dns.message.make_query("web.service.consul", "A"), "127.0.0.1", 0.3, port)
+        send(dns.message.make_query("web.service.consul", "A"), "127.0.0.1", timeout_s, port)
     except (OSError, dns.exception.Timeout):
         return False
     return True
@@ -77,7 +77,7 @@ def test_no_api_responds_before_the_first_catch_up(tmp_path: Path, learner: bool
         cluster.servers.append(new)
         call = partial(grpc_responds, new.endpoint)
         ads = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
-        apis: dict[str, Callable[[], bool]] = {
+        apis: dict[str, Callable[..., bool]] = {
             "status": partial(call, "/etcdserverpb.Maintenance/Status"),
             "backup": partial(call, "/etcdserverpb.Maintenance/Snapshot"),
             "registry": partial(call, "/kvstore.registry.v1.Registry/ListServices"),
@@ -109,7 +109,7 @@ def test_no_api_responds_before_the_first_catch_up(tmp_path: Path, learner: bool
         with Rpc(new.endpoint) as rpc:
             listed = rpc.call("Cluster", "MemberList", rpc_pb2.MemberListRequest()).members
         assert [f"http://{new.endpoint}"] in [list(each.clientURLs) for each in listed]
-        assert [name for name, responds in apis.items() if not responds()] == []
+        assert [name for name, responds in apis.items() if not responds(timeout_s=5)] == []
 
         # Having caught up once, it serves stale reads after a restart without a quorum.
         assert new.stop() == 0

@@ -14,8 +14,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
+from kvstore.store.peers.limits import FRAME_BYTES_TARGET
 from tests.support.rpc import Rpc
-from tests.support.servers import make_cluster
+from tests.support.servers import STABLE_LEADER, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
@@ -59,8 +60,10 @@ def test_request_limits(tmp_path: Path) -> None:
         assert_rejected(lambda: txn(rpc, 201), errors.TOO_MANY_OPS)
 
 
-def test_a_large_request_reaches_every_member(tmp_path: Path) -> None:
-    value = b"v" * (12 * MiB)
+@pytest.mark.parametrize("size_mib", [5, pytest.param(12, marks=pytest.mark.nightly)])
+def test_a_large_request_reaches_every_member(tmp_path: Path, size_mib: int) -> None:
+    value = b"v" * (size_mib * MiB)
+    assert len(value) > FRAME_BYTES_TARGET
     # On a busy host, storing the value can take longer than the usual election timeout.
     flags = ["--max-request-bytes=16777216", "--election-timeout=5000"]
     with make_cluster(tmp_path, size=3, extra=flags) as cluster:
@@ -82,7 +85,7 @@ def test_quota(tmp_path: Path, given: int, shown: int) -> None:
 
         if given > 0:
             assert_rejected(fill, errors.NO_SPACE)
-            assert rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms
+            until(lambda: rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms)
         else:
             fill()
 
@@ -115,7 +118,7 @@ def test_idle_watch_receives_progress_notifications(tmp_path: Path) -> None:
 
 
 def test_force_new_cluster_recovers_from_one_of_three_members(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3) as cluster:
+    with make_cluster(tmp_path, size=3, extra=STABLE_LEADER) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             rpc.put("k", "v")
             rpc.get("k")

@@ -254,9 +254,10 @@ def put_large_values(member: Member) -> bytes:
     return request("GET /v1/kv/large/?recurse", None, "Connection: close")
 
 
-@pytest.mark.parametrize("window", [65_535, 2**30])
-def test_a_large_response_over_http2(member: Member, window: int) -> None:
-    for number in range(8):
+@pytest.mark.parametrize(("window", "count"), [(65_535, 1), (2**30, 8)])
+def test_a_large_response_over_http2(member: Member, window: int, count: int) -> None:
+    """The response exceeds the small window, or the socket's buffers with the large one."""
+    for number in range(count):
         member.call(
             "client", "POST /v3/kv/put", {"key": b64(f"h2/{number}"), "value": "A" * 1_500_000}
         )
@@ -271,7 +272,7 @@ def test_a_large_response_over_http2(member: Member, window: int) -> None:
     body = bytearray()
     with member.send("client", client.data_to_send()) as sock:
         time.sleep(0.5)  # a client that is late to read, so that the socket fills
-        while len(body) < 8 * 1_500_000 or not body.endswith(b"\n"):
+        while len(body) < count * 1_500_000 or not body.endswith(b"\n"):
             sock.sendall(client.data_to_send())
             data = sock.recv(2**20)
             assert data
@@ -280,7 +281,7 @@ def test_a_large_response_over_http2(member: Member, window: int) -> None:
                     body += event.data
                     client.acknowledge_received_data(len(event.data), 1)
     lines = [json.loads(line)["result"] for line in body.splitlines()]
-    assert sum(len(each.get("events", ())) for each in lines) >= 8
+    assert sum(len(each.get("events", ())) for each in lines) >= count
     member.call("client", "POST /v3/kv/deleterange", {"key": b64("h2/"), "range_end": b64("h20")})
 
 

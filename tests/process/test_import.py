@@ -22,8 +22,8 @@ from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.extensions.eureka.importer import EurekaSource
 from kvstore.server.daemon import READY_LINE
-from tests.support import time_limits
 from tests.support.builds import environment
+from tests.support.event_loops import in_real_time
 from tests.support.other_registries import FakeConsul, FakeEureka
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster, make_cluster
@@ -83,179 +83,170 @@ async def statuses(client: AsyncClient, service: str) -> list[Status]:
     return [each.status for each in await found(client, service)]
 
 
-def test_one_time_import_from_consul(cluster: Cluster) -> None:
-    async def go() -> None:
-        async with FakeConsul("secret").running() as consul, AsyncClient(cluster.endpoints) as here:
-            await consul.register("web-1", "web", Tags=["v1"], Meta={"zone": "a"})
-            await consul.register("web-2", "web", node="10.0.0.2", status="critical")
-            await consul.register("portless", "Web App", Port=0)
-            await consul.register("odd", "odd", Address="no address")
-            source = ("--from=consul", consul.url)
-            out, err = await run(cluster, *source, "--dry-run", CONSUL_HTTP_TOKEN="secret")
-            assert "copied" in out and not await found(here, "web")
-            assert err == "dry run, no changes made: 3 copied, 1 left out\n"
+@in_real_time("starts processes")
+async def test_one_time_import_from_consul(cluster: Cluster) -> None:
+    async with FakeConsul("secret").running() as consul, AsyncClient(cluster.endpoints) as here:
+        await consul.register("web-1", "web", Tags=["v1"], Meta={"zone": "a"})
+        await consul.register("web-2", "web", node="10.0.0.2", status="critical")
+        await consul.register("portless", "Web App", Port=0)
+        await consul.register("odd", "odd", Address="no address")
+        source = ("--from=consul", consul.url)
+        out, err = await run(cluster, *source, "--dry-run", CONSUL_HTTP_TOKEN="secret")
+        assert "copied" in out and not await found(here, "web")
+        assert err == "dry run, no changes made: 3 copied, 1 left out\n"
 
-            out, err = await run(cluster, *source, "-w", "json", CONSUL_HTTP_TOKEN="secret")
-            lines = sorted(map(json.loads, out.splitlines()), key=lambda line: line["name"])
-            assert [(line["what"], line["name"], line["text"][:24]) for line in lines] == [
-                ("left out", "odd/10.0.0.1:odd", "address 'no address' is "),
-                ("copied", "web-app/10.0.0.1:portless", "UP  10.0.0.1"),
-                ("copied", "web/10.0.0.1:web-1", "UP  10.0.0.1:8080"),
-                ("copied", "web/10.0.0.2:web-2", "DOWN  10.0.0.2:8080"),
-            ]
-            assert err == "3 copied, 1 left out\n"
-            one, two = sorted(await found(here, "web"), key=lambda each: each.id)
-            assert (one.tags, one.zone, one.ttl_s, one.lease) == (("v1",), "a", 0, 0)
-            assert (one.status, two.status) == (Status.UP, Status.DOWN)
-            revision = (await here.range("x")).header.revision
+        out, err = await run(cluster, *source, "-w", "json", CONSUL_HTTP_TOKEN="secret")
+        lines = sorted(map(json.loads, out.splitlines()), key=lambda line: line["name"])
+        assert [(line["what"], line["name"], line["text"][:24]) for line in lines] == [
+            ("left out", "odd/10.0.0.1:odd", "address 'no address' is "),
+            ("copied", "web-app/10.0.0.1:portless", "UP  10.0.0.1"),
+            ("copied", "web/10.0.0.1:web-1", "UP  10.0.0.1:8080"),
+            ("copied", "web/10.0.0.2:web-2", "DOWN  10.0.0.2:8080"),
+        ]
+        assert err == "3 copied, 1 left out\n"
+        one, two = sorted(await found(here, "web"), key=lambda each: each.id)
+        assert (one.tags, one.zone, one.ttl_s, one.lease) == (("v1",), "a", 0, 0)
+        assert (one.status, two.status) == (Status.UP, Status.DOWN)
+        revision = (await here.range("x")).header.revision
 
-            _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="secret")
-            assert err == "1 left out, 3 unchanged\n"
-            # Without a token Consul returns an empty catalog, which must not remove anything.
-            _, err = await run(cluster, *source)
-            assert err == "3 kept\n"
-            _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="wrong", code=2)
-            assert "ACL not found; provide a token" in err and "wrong" not in err
-            assert (await here.range("x")).header.revision == revision
+        _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="secret")
+        assert err == "1 left out, 3 unchanged\n"
+        # Without a token Consul returns an empty catalog, which must not remove anything.
+        _, err = await run(cluster, *source)
+        assert err == "3 kept\n"
+        _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="wrong", code=2)
+        assert "ACL not found; provide a token" in err and "wrong" not in err
+        assert (await here.range("x")).header.revision == revision
 
-            _, err = await run(cluster, "--clean")
-            assert err == "3 removed\n"
-            assert not await found(here, "web")
-
-    asyncio.run(go())
+        _, err = await run(cluster, "--clean")
+        assert err == "3 removed\n"
+        assert not await found(here, "web")
 
 
-def test_consul_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None:
-    async def go() -> None:
-        async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
-            source = ("--from=consul", consul.url, "--keys")
-            assert "keys: nothing\n" in (await run(cluster, *source))[1]
-            consul.pairs = {"app/a": (b"1", 0), "app/ä b": (b"", 2**64 - 1), "app/c": (b"3", 7)}
-            assert "keys: 3 copied\n" in (await run(cluster, *source))[1]
-            assert "keys: 3 unchanged\n" in (await run(cluster, *source))[1]
-            assert [pair.value async for pair in here.scan("/consul/kv/app/")] == [b"1", b"3", b""]
-            note = await here.get("/kvstore/consul/notes/app/ä b")
-            assert note is not None
-            assert json.loads(note.value) == {"Flags": 2**64 - 1}
+@in_real_time("starts processes")
+async def test_consul_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None:
+    async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
+        source = ("--from=consul", consul.url, "--keys")
+        assert "keys: nothing\n" in (await run(cluster, *source))[1]
+        consul.pairs = {"app/a": (b"1", 0), "app/ä b": (b"", 2**64 - 1), "app/c": (b"3", 7)}
+        assert "keys: 3 copied\n" in (await run(cluster, *source))[1]
+        assert "keys: 3 unchanged\n" in (await run(cluster, *source))[1]
+        assert [pair.value async for pair in here.scan("/consul/kv/app/")] == [b"1", b"3", b""]
+        note = await here.get("/kvstore/consul/notes/app/ä b")
+        assert note is not None
+        assert json.loads(note.value) == {"Flags": 2**64 - 1}
 
-            await here.put("/consul/kv/app/a", "changed here")
-            await here.put("/consul/kv/app/c", "3")  # this clears the flags
-            out, err = await run(cluster, *source)
-            assert [line.split()[:2] for line in out.splitlines()] == [
-                ["differs", "app/a"],
-                ["differs", "app/c"],
-            ]
-            assert "keys: 2 different, 1 unchanged\n" in err
-
-    asyncio.run(go())
+        await here.put("/consul/kv/app/a", "changed here")
+        await here.put("/consul/kv/app/c", "3")  # this clears the flags
+        out, err = await run(cluster, *source)
+        assert [line.split()[:2] for line in out.splitlines()] == [
+            ["differs", "app/a"],
+            ["differs", "app/c"],
+        ]
+        assert "keys: 2 different, 1 unchanged\n" in err
 
 
-def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) -> None:
-    async def go() -> None:
-        async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
-            for number in (1, 2, 3):
-                await consul.register(f"pay-{number}", "pay", node=f"10.0.0.{number}")
-            async with following(cluster, "--from=consul", consul.url) as process:
-                await until_async(lambda: found(here, "pay"), "copies")
-                await consul.find("pay-1", "critical")
+@in_real_time("starts processes")
+async def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) -> None:
+    async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
+        for number in (1, 2, 3):
+            await consul.register(f"pay-{number}", "pay", node=f"10.0.0.{number}")
+        async with following(cluster, "--from=consul", consul.url) as process:
+            await until_async(lambda: found(here, "pay"), "copies")
+            await consul.find("pay-1", "critical")
 
-                async def is_down() -> bool:
-                    return Status.DOWN in await statuses(here, "pay")
+            async def is_down() -> bool:
+                return Status.DOWN in await statuses(here, "pay")
 
-                await until_async(is_down, "the status change is imported")
-                await consul.deregister("pay-1")
+            await until_async(is_down, "the status change is imported")
+            await consul.deregister("pay-1")
 
-                async def is_gone() -> bool:
-                    return len(await found(here, "pay")) == 2
+            async def is_gone() -> bool:
+                return len(await found(here, "pay")) == 2
 
-                await until_async(is_gone, "the removal is imported")
+            await until_async(is_gone, "the removal is imported")
 
-                # The second application registers here with the same ID, the third with a different
-                # one.
-                two = next(each for each in await found(here, "pay") if "pay-2" in each.id)
-                own = await here.registry.register(
-                    "pay", id=two.id, address=two.address, port=8080, ttl=30
-                )
-                other = await here.registry.register("pay", id="x", address="10.0.0.3", port=8080)
-                await consul.find("pay-3", "warning")
-
-                async def has_moved() -> bool:
-                    return {each.id for each in await found(here, "pay")} == {two.id, "x"}
-
-                await until_async(has_moved, "the imported copy of the third is removed")
-                consul.unavailable = True
-                await consul.find("pay-2", "critical")
-                remark = (await process.stderr.readline()).decode()
-                assert "returned status 500" in remark
-                assert "No cluster leader; keeping all imported instances" in remark
-                process.send_signal(signal.SIGINT)
-                _, err = await process.communicate()
-                assert process.returncode == 0
-                assert "no imported instances remain" in err.decode()
-            assert set(await statuses(here, "pay")) == {Status.UP}
-            await own.close()
-            await other.close()
-
-    asyncio.run(go())
-
-
-def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
-    async def go() -> None:
-        plans: list[ImportPlan] = []
-        async with (
-            FakeEureka("me:secret").running() as eureka,
-            AsyncClient(cluster.endpoints) as here,
-        ):
-            eureka.register("10.0.0.1:shop:1", "SHOP", port=1)
-            eureka.register("10.0.0.1:shop:2", "SHOP", port=2)
-            poller = SourceClient(f"{eureka.url}/eureka", SourceCredentials(user="me:secret"))
-            now = [0.0]
-            source = EurekaSource(poller, lambda: now[0], interval_s=0.01)
-            importer = Importer(here, "eureka", lambda: 0)
-            task = asyncio.create_task(importer.sync(source, plans.append, pytest.fail))
-            try:
-                await until_async(lambda: found(here, "shop"), "copies")
-                eureka.register("10.0.0.1:shop:1", "SHOP", status="OUT_OF_SERVICE", port=1)
-
-                async def is_out() -> bool:
-                    return Status.OUT_OF_SERVICE in await statuses(here, "shop")
-
-                await until_async(is_out, "the status change is imported")
-                eureka.remove("10.0.0.1:shop:1")
-
-                async def is_gone() -> bool:
-                    return await statuses(here, "shop") == [Status.UP]
-
-                await until_async(is_gone, "the removal is imported")
-                eureka.restart()
-                request_count = len(eureka.requests)
-
-                async def was_polled() -> bool:
-                    return len(eureka.requests) > request_count + 6
-
-                await until_async(was_polled, "the importer has polled the empty list")
-                assert await statuses(here, "shop") == [Status.UP], (
-                    "instances get a grace period to re-register"
-                )
-                now[0] = 100.0
-
-                async def is_empty() -> bool:
-                    return not await found(here, "shop")
-
-                await until_async(is_empty, "the instance is removed after the grace period")
-            finally:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
-                await poller.close()
-            _, err = await run(
-                cluster, "--from=eureka", eureka.url.replace("//", "//me:no@"), code=2
+            # The second application registers here with the same ID, the third with a different
+            # one.
+            two = next(each for each in await found(here, "pay") if "pay-2" in each.id)
+            own = await here.registry.register(
+                "pay", id=two.id, address=two.address, port=8080, ttl=30
             )
-            assert "status 401" in err and "me:no" not in err
+            other = await here.registry.register("pay", id="x", address="10.0.0.3", port=8080)
+            await consul.find("pay-3", "warning")
 
-    asyncio.run(go())
+            async def has_moved() -> bool:
+                return {each.id for each in await found(here, "pay")} == {two.id, "x"}
+
+            await until_async(has_moved, "the imported copy of the third is removed")
+            consul.unavailable = True
+            await consul.find("pay-2", "critical")
+            remark = (await process.stderr.readline()).decode()
+            assert "returned status 500" in remark
+            assert "No cluster leader; keeping all imported instances" in remark
+            process.send_signal(signal.SIGINT)
+            _, err = await process.communicate()
+            assert process.returncode == 0
+            assert "no imported instances remain" in err.decode()
+        assert set(await statuses(here, "pay")) == {Status.UP}
+        await own.close()
+        await other.close()
 
 
-def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: Path) -> None:
+@in_real_time("starts processes")
+async def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
+    plans: list[ImportPlan] = []
+    async with (
+        FakeEureka("me:secret").running() as eureka,
+        AsyncClient(cluster.endpoints) as here,
+    ):
+        eureka.register("10.0.0.1:shop:1", "SHOP", port=1)
+        eureka.register("10.0.0.1:shop:2", "SHOP", port=2)
+        poller = SourceClient(f"{eureka.url}/eureka", SourceCredentials(user="me:secret"))
+        now = [0.0]
+        source = EurekaSource(poller, lambda: now[0], interval_s=0.01)
+        importer = Importer(here, "eureka", lambda: 0)
+        task = asyncio.create_task(importer.sync(source, plans.append, pytest.fail))
+        try:
+            await until_async(lambda: found(here, "shop"), "copies")
+            eureka.register("10.0.0.1:shop:1", "SHOP", status="OUT_OF_SERVICE", port=1)
+
+            async def is_out() -> bool:
+                return Status.OUT_OF_SERVICE in await statuses(here, "shop")
+
+            await until_async(is_out, "the status change is imported")
+            eureka.remove("10.0.0.1:shop:1")
+
+            async def is_gone() -> bool:
+                return await statuses(here, "shop") == [Status.UP]
+
+            await until_async(is_gone, "the removal is imported")
+            eureka.restart()
+            request_count = len(eureka.requests)
+
+            async def was_polled() -> bool:
+                return len(eureka.requests) > request_count + 6
+
+            await until_async(was_polled, "the importer has polled the empty list")
+            assert await statuses(here, "shop") == [Status.UP], (
+                "instances get a grace period to re-register"
+            )
+            now[0] = 100.0
+
+            async def is_empty() -> bool:
+                return not await found(here, "shop")
+
+            await until_async(is_empty, "the instance is removed after the grace period")
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            await poller.close()
+        _, err = await run(cluster, "--from=eureka", eureka.url.replace("//", "//me:no@"), code=2)
+        assert "status 401" in err and "me:no" not in err
+
+
+@in_real_time("starts processes")
+async def test_import_from_kvstore_consul_and_eureka_apis(tmp_path: Path) -> None:
     """These APIs behave like the real servers, so this covers a complete migration."""
     old_consul, new_consul, old_eureka = free_ports(3)
     old = make_cluster(
@@ -268,7 +259,7 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
     new = make_cluster(tmp_path / "new", extra=(f"--listen-consul=127.0.0.1:{new_consul}",))
     body = {"ID": "w1", "Name": "Web_App", "Port": 80, "Tags": ["a b"], "Check": {"TTL": "30s"}}
 
-    async def go() -> None:
+    async def migrate() -> None:
         async with aiohttp.ClientSession() as http, AsyncClient(new.endpoints) as here:
 
             async def register(port: int) -> None:
@@ -302,8 +293,8 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
     with old, new:
         for each in (*old.servers, *new.servers):
             # The Consul and Eureka listeners open shortly after the member is healthy.
-            time_limits.until(lambda each=each: READY_LINE in each.log(), "all listeners are open")
-        asyncio.run(go())
+            await until_async(lambda each=each: READY_LINE in each.log(), "all listeners are open")
+        await migrate()
 
 
 @pytest.mark.parametrize(
@@ -317,10 +308,11 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
         (("--clean", "--follow"), "--clean cannot be combined"),
     ],
 )
-def test_invalid_arguments_are_rejected(
+@in_real_time("starts processes")
+async def test_invalid_arguments_are_rejected(
     cluster: Cluster, words: tuple[str, ...], message: str
 ) -> None:
-    _, err = asyncio.run(run(cluster, *words, code=128))
+    _, err = await run(cluster, *words, code=128)
     assert message in err
     assert "secret" not in err
 

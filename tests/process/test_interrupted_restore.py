@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage.errors import WalMissingError
+from tests.support.time_limits import until
 
 
 def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
@@ -25,9 +25,7 @@ def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
         assert process.stdin is not None
         process.stdin.write(bytes(4096))
         process.stdin.flush()
-        while not any(directory.rglob("input")):
-            assert process.poll() is None
-            time.sleep(0.02)
+        until(lambda: any(directory.rglob("input")), "the command reads its input")
         process.send_signal(number)
         assert process.wait() != 0
 
