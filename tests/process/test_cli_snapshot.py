@@ -70,7 +70,7 @@ def hash_of(server: Server) -> int:
         return client.hash_kv().hash
 
 
-@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.nightly), 3])
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_restored_cluster_has_the_keys_and_accepts_writes(
     backup: Path, tmp_path: Path, size: int
 ) -> None:

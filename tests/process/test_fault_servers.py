@@ -115,8 +115,8 @@ def compact(rpc: Rpc, server: Server) -> None:
 Drive = Callable[[Rpc, Server], None]
 KILLS: list[tuple[str, Drive, int]] = [
     ("wal.after_write=exit:60", keep_writing, 100),
-    ("store.copy_piece=exit:1", defragment, 20_000),
     ("swap.after_rename=exit", defragment, 100),
+    ("store.copy_piece=exit:1", defragment, 20_000),
     ("sweep.before_commit=exit", compact, 100),
     ("wal.before_sync=exit:77", keep_writing, 100),
     ("store.after_commit=exit:50", keep_writing, 100),
@@ -168,8 +168,9 @@ def die(server: Server, drive: Drive, warm: Callable[[], bool]) -> None:
     assert server.wait(30) == EXIT_CODE
 
 
-def test_servers_that_die_at_fault_points(jobs: Forker, tmp_path: Path) -> None:
-    kill_rounds(jobs, tmp_path, KILLS[:4])
+@pytest.mark.parametrize("rounds", [2, pytest.param(4, marks=pytest.mark.nightly)])
+def test_servers_that_die_at_fault_points(jobs: Forker, tmp_path: Path, rounds: int) -> None:
+    kill_rounds(jobs, tmp_path, KILLS[:rounds])
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server
 from tests.support.time_limits import until, within_s
+from tests.unit.frontends.grpc.client import op_put
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -85,10 +86,10 @@ def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None
             status = health(server)
             assert status["health"] == "true"
             assert "TOO MANY OPEN FILES" in status["reason"]
-            # Write more than one WAL segment.
-            for number in range(70):
-                request = rpc_pb2.PutRequest(key=b"%d" % (number % 4), value=b"v" * 1_000_000)
-                rpc.call("KV", "Put", request)
+            # Write more than one WAL segment. The branch that is not taken keeps the store small.
+            padding = op_put(b"never", bytes(1_000_000))
+            for _ in range(70):
+                rpc.call("KV", "Txn", rpc_pb2.TxnRequest(success=[op_put(b"k")], failure=[padding]))
             assert len(list((server.data_dir / "member/wal").glob("*.wal"))) > 1
             assert server.running
         warnings = [line for line in server.log().splitlines() if "too many open files" in line]

@@ -102,7 +102,9 @@ SLOW_DAMAGES = [
 ]
 
 
-@pytest.mark.parametrize("damage", [nothing, scramble, *SLOW_DAMAGES])
+@pytest.mark.parametrize(
+    "damage", [pytest.param(nothing, marks=pytest.mark.nightly), scramble, *SLOW_DAMAGES]
+)
 def test_power_loss_rebuilds_the_store(tmp_path: Path, damage: Callable[[Server], None]) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
