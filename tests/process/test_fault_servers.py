@@ -22,6 +22,7 @@ from tests.process.fault_rounds import Forker, History, Pairs, forker
 from tests.support.power_loss import scramble_store, simulate_reboot, store_path
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -114,8 +115,8 @@ def compact(rpc: Rpc, server: Server) -> None:
 Drive = Callable[[Rpc, Server], None]
 KILLS: list[tuple[str, Drive, int]] = [
     ("wal.after_write=exit:60", keep_writing, 100),
-    ("store.copy_piece=exit:1", defragment, 20_000),
     ("swap.after_rename=exit", defragment, 100),
+    ("store.copy_piece=exit:1", defragment, 20_000),
     ("sweep.before_commit=exit", compact, 100),
     ("wal.before_sync=exit:77", keep_writing, 100),
     ("store.after_commit=exit:50", keep_writing, 100),
@@ -159,8 +160,7 @@ def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int
 def die(server: Server, drive: Drive, warm: Callable[[], bool]) -> None:
     """Triggers the fault once `warm` returns true, and waits for the server to exit."""
     with Rpc(server.endpoint, timeout_s=20) as rpc:
-        while server.running and not warm():
-            time.sleep(0.01)
+        until(lambda: warm() or not server.running, "the first writes")
         try:
             drive(rpc, server)
         except grpc.RpcError as error:
@@ -168,8 +168,9 @@ def die(server: Server, drive: Drive, warm: Callable[[], bool]) -> None:
     assert server.wait(30) == EXIT_CODE
 
 
-def test_servers_that_die_at_fault_points(jobs: Forker, tmp_path: Path) -> None:
-    kill_rounds(jobs, tmp_path, KILLS[:4])
+@pytest.mark.parametrize("rounds", [2, pytest.param(4, marks=pytest.mark.nightly)])
+def test_servers_that_die_at_fault_points(jobs: Forker, tmp_path: Path, rounds: int) -> None:
+    kill_rounds(jobs, tmp_path, KILLS[:rounds])
 
 
 @pytest.mark.slow
@@ -180,15 +181,14 @@ def test_servers_that_die_at_more_fault_points(jobs: Forker, tmp_path: Path) -> 
 # ---- disk errors ----
 
 
-@pytest.mark.parametrize("action", ["eio", "enospc"])
+@pytest.mark.parametrize("action", ["eio", pytest.param("enospc", marks=pytest.mark.nightly)])
 def test_single_failed_sync_stops_the_server(jobs: Forker, tmp_path: Path, action: str) -> None:
     """A second sync would succeed even though the data is lost, as after a real failure."""
     history = History()
-    with make_cluster(tmp_path) as cluster:
-        server = cluster.servers[0]
-        assert server.stop() == 0
-        server.variables = {VARIABLE: f"wal.before_sync={action}:40"}
-        server.start()
+    cluster = make_cluster(tmp_path)
+    (server,) = cluster.servers
+    server.variables = {VARIABLE: f"wal.before_sync={action}:40"}
+    with cluster:
         assert f"fault injection enabled by {VARIABLE}" in server.log()
         with Traffic(server, history, size_bytes=100, threads=3):
             assert server.wait(30) == ExitCode.DISK_FAILED
