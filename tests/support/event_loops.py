@@ -65,7 +65,9 @@ def _run_test(run: Callable[..., None], test: Coroutine[Any, Any, None], limit_s
     tasks: weakref.WeakSet[asyncio.Task] = weakref.WeakSet()
 
     def record(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        unhandled.append(context)
+        # grpcio's loops share one queue, which can still hold an event for an earlier test's loop.
+        if "PollerCompletionQueue" not in context["message"]:
+            unhandled.append(context)
         loop.default_exception_handler(context)
 
     def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task:

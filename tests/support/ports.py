@@ -34,13 +34,24 @@ def free_ports(count: int) -> list[int]:
     with _lock:
         while len(ports) < count:
             if not _unused:
-                _reserve_block()
+                _unused.extend(_reserve_block())
             if _is_free(port := _unused.popleft()):
                 ports.append(port)
     return ports
 
 
-def _reserve_block() -> None:
+def free_range(size: int) -> int:
+    """Returns the first of up to 196 consecutive free ports, for programs that take a base port."""
+    assert size <= 4 * (_BLOCK_SIZE - 1), f"no block has {size} ports; use fewer"
+    with _lock:
+        while True:
+            first = _reserve_block()[0]
+            ports = range(first, first + size)
+            if all(map(_is_free, ports)):
+                return ports[0]
+
+
+def _reserve_block() -> list[int]:
     # Tests seed the global generator, which would make every process try the same order.
     for first, *others in random.SystemRandom().sample(_BLOCKS, len(_BLOCKS)):
         reservation = socket.socket()
@@ -52,8 +63,7 @@ def _reserve_block() -> None:
         _reservations.append(reservation)
         if len(_reservations) > _RESERVED_BLOCKS_MAX:
             _reservations.popleft().close()
-        _unused.extend(others)
-        return
+        return others
     raise RuntimeError(f"all {len(_BLOCKS)} port blocks are reserved; run fewer tests in parallel")
 
 
