@@ -406,7 +406,7 @@ def test_garbage_on_the_http_port(server: Server, rpc: Rpc) -> None:
 def test_a_thousand_half_open_connections(server: Server, rpc: Rpc) -> None:
     held = []
     try:
-        for number in range(300):
+        for number in range(500):
             for port in (server.client_port, server.peer_port):
                 held += [send_raw(port, PREFACE if number % 2 else b"")]
         with Rpc(server.endpoint, timeout_s=TIMEOUT_S) as another:

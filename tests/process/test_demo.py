@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.ports import free_range
 
 pytestmark = [
     pytest.mark.process,
@@ -19,8 +20,6 @@ pytestmark = [
     pytest.mark.timeout(180),
     pytest.mark.skipif(shutil.which("perl") is None, reason="no perl"),
 ]
-# Below the ports of other tests. A cluster needs 24.
-BASE = 4_000 + os.getpid() % 100 * 24
 
 
 def processes_in(directory: Path) -> list[str]:
@@ -38,7 +37,11 @@ def processes_in(directory: Path) -> list[str]:
 
 def test_traffic_moves_when_one_of_three_is_killed(tmp_path: Path) -> None:
     demo = subprocess.run(
-        [str(ROOT / "examples/demo/run"), f"--base-port={BASE}", f"--directory={tmp_path}"],
+        [
+            str(ROOT / "examples/demo/run"),
+            f"--base-port={free_range(24)}",
+            f"--directory={tmp_path}",
+        ],
         env={**os.environ, "PYTHON": sys.executable},
         capture_output=True,
         text=True,

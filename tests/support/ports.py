@@ -12,14 +12,15 @@ import socket
 import threading
 from collections import deque
 
-_PORTS = (*range(10_000, 20_000, 4), *range(21_000, 32_000, 4))
+_PORTS = [port for port in (*range(10_000, 20_000, 4), *range(21_000, 32_000, 4)) if port % 32 < 16]
 """Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
 is used, because by default a member also binds its client port plus two. Sidecars use the port
-between those, and `kvstore.testing` the one after. The gap is the default range of a gateway's TCP
-services, where Envoy would share a port with the Envoy of another test."""
-_BLOCK_SIZE = 50
+between those, and `kvstore.testing` the one after. A sidecar also prefers its application's port
+plus 10,000, which is always in the unused half of 32 ports. The gap is the default range of a
+gateway's TCP services, where Envoy would share a port with the Envoy of another test."""
+_BLOCK_SIZE = 32
 _BLOCKS = [_PORTS[first : first + _BLOCK_SIZE] for first in range(0, len(_PORTS), _BLOCK_SIZE)]
-_RESERVED_BLOCKS_MAX = 13
+_RESERVED_BLOCKS_MAX = 20
 """A long campaign releases its oldest block, which it used more than 600 ports earlier."""
 
 _lock = threading.Lock()
@@ -41,8 +42,8 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_range(size: int) -> int:
-    """Returns the first of up to 196 consecutive free ports, for programs that take a base port."""
-    assert size <= 4 * (_BLOCK_SIZE - 1), f"no block has {size} ports; use fewer"
+    """Returns the first of up to 100 consecutive free ports, for programs that take a base port."""
+    assert size <= 100, f"cannot allocate {size} consecutive ports; use at most 100"
     with _lock:
         while True:
             first = _reserve_block()[0]
