@@ -13,6 +13,7 @@ import atexit
 import ctypes
 import gc
 import importlib
+import importlib.util
 import json
 import os
 import pkgutil
@@ -33,6 +34,8 @@ COMMAND = "kvstore.cli.main"
 PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
 PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "etcd_json"))
 """The other front ends are needed by few tests and would double the import time."""
+if importlib.util.find_spec("xds"):  # the mesh needs the optional xds-protos
+    PACKAGES += ("kvstore.extensions.mesh",)
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 MODULES = (
     "kvstore.extensions.consul.app",
