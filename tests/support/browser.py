@@ -21,7 +21,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import until, until_async, within_s
 
 __all__ = ("CHROMIUM", "Browser", "Tab", "browser")
 
@@ -144,17 +144,16 @@ class Tab:
 
     async def until(self, script: str, timeout_s: float = _UNTIL_S) -> Any:
         """Waits until an expression is truthy in the page and returns its value."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + within_s(timeout_s)
-        # DOM elements are serialized as {}.
-        while (value := await self.run(script)) in (None, False, 0, ""):
-            if clock() > deadline:
-                text = await self.run("document.body.innerText")
-                raise PageError(
-                    f"timed out waiting for: {script}\n{self.console_errors}\n{text[:3000]}"
-                )
-            await asyncio.sleep(0.02)
-        return value
+
+        async def truthy_values() -> list[Any]:
+            value = await self.run(script)
+            return [value] if value or value in ({}, []) else []  # DOM elements are returned as {}
+
+        try:
+            return (await until_async(truthy_values, script, timeout_s))[0]
+        except AssertionError as error:
+            text = await self.text()
+            raise PageError(f"{error}\n{self.console_errors}\n{text[:3000]}") from None
 
     async def text(self) -> str:
         """Returns the visible text of the page."""

@@ -13,13 +13,13 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import grpc.experimental
 
-from kvstore.extensions.mesh.proxyless.bootstrap import CertificatePaths, XdsServer, bootstrap
-from tests.support.certificates import IssuedCertificate
+if TYPE_CHECKING:
+    from tests.support.certificates import IssuedCertificate
 
 __all__ = ("ProxylessClient", "Shop", "buy")
 
@@ -80,6 +80,13 @@ class ProxylessClient:
         identity: IssuedCertificate | None = None,
         authority: Path | None = None,
     ) -> None:
+        # Imported here, because it would double the startup time of the subprocess.
+        from kvstore.extensions.mesh.proxyless.bootstrap import (
+            CertificatePaths,
+            XdsServer,
+            bootstrap,
+        )
+
         file = bootstrap(
             [XdsServer(f"127.0.0.1:{port}")],
             node,

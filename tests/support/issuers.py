@@ -44,7 +44,7 @@ class Issuer(ThreadingHTTPServer):
         }
         """The OpenID configuration."""
         self.rotate_key("one")
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def rotate_key(self, kid: str) -> None:
         """Replaces the signing key."""

@@ -36,7 +36,7 @@ class EchoBackend(ThreadingHTTPServer):
         """The number of upcoming requests whose connection is closed without a response."""
         self.requests: list[str] = []
         """The paths of all requests, in order."""
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def handle_error(self, *_: Any) -> None:
         """Ignores client disconnects, which tests cause on purpose."""

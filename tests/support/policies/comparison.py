@@ -153,7 +153,10 @@ def _explain_disagrees(bed: Testbed, model: Mesh, hop: _Hop) -> str:
 def disagreement(bed: Testbed, model: Mesh, name: str, request: Request) -> str:
     """Sends one request, and describes how anything differs from the model. Empty if nothing does.
     The first line names the kind of disagreement."""
-    predicted = _predict(bed, model, name, request)
+    return _disagreement(bed, model, _predict(bed, model, name, request))
+
+
+def _disagreement(bed: Testbed, model: Mesh, predicted: _Prediction) -> str:
     at, sent, _ = predicted.hops[0]
     problems = (
         _envoy_disagrees(predicted, bed.send(at, sent)),
@@ -171,11 +174,12 @@ def compare_seeds(bed: Testbed, seeds: Iterable[int], requests: int) -> Counter[
         counts["configurations"] += 1
         for _ in range(requests):
             name, request = generator.request()
-            if problem := disagreement(bed, model, name, request):
+            predicted = _predict(bed, model, name, request)
+            if problem := _disagreement(bed, model, predicted):
                 raise AssertionError(
                     _report(bed, seed, generator.resources, name, request, problem)
                 )
-            counts.update(("requests", *_labels(_predict(bed, model, name, request))))
+            counts.update(("requests", *_labels(predicted)))
     return counts
 
 

@@ -124,7 +124,7 @@ class Testbed:
     def configure(self, resources: Sequence[Resource]) -> None:
         """Replaces the generated resources, and returns once every Envoy enforces the new ones."""
         self._disconnect()
-        with patch("kvstore.frontends.xds.mtls_rollout.STAGE_S", 0):  # there is no traffic
+        with patch("kvstore.extensions.mesh.xds.mtls_rollout.STAGE_S", 0):  # there is no traffic
             self._delete(self._applied)
             self._applied = ()
             self.change(resources)

@@ -6,9 +6,10 @@ policies reject must be rejected as soon as the Envoys have them.
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from copy import copy
 from itertools import cycle, takewhile
 from typing import NamedTuple
@@ -19,10 +20,13 @@ from tests.support.policies.comparison import _predict
 from tests.support.policies.generator import Generator
 from tests.support.policies.model import Listener, Mesh, Outcome, Request, Resource
 from tests.support.policies.testbed import Testbed
+from tests.support.time_limits import QUIET
 
 __all__ = ("run_transitions",)
 
 _REQUESTS = 80
+_INTERVAL_S = 0.001 if os.environ.get(QUIET) else 0.02
+"""The delay between requests during a change."""
 
 
 class _Case(NamedTuple):
@@ -89,7 +93,7 @@ def _transition(
     with ThreadPoolExecutor(1) as pool:
         change = pool.submit(bed.change, resources)
         steady = cycle([each for each in cases if each.is_steady])
-        for case in takewhile(lambda _: not change.done(), steady):
+        for case in takewhile(lambda _: wait([change], _INTERVAL_S).not_done, steady):
             check(case, f"allowed during a change, {case.hops} hop(s)")
         change.result()
     # The first request on a connection matters most, so those that must now be rejected go first.
