@@ -43,13 +43,13 @@ data:
         service: judge.shop.svc.cluster.local
         port: "8000"
         pathPrefix: /check
-        timeout: 2s
+        timeout: 20s
         includeRequestHeadersInCheck: [x-user]
         includeAdditionalHeadersInCheck: {x-from: mesh}
         headersToUpstreamOnAllow: [x-role]
         headersToDownstreamOnDeny: [x-why]
     - name: by-grpc
-      envoyExtAuthzGrpc: {service: judge.shop.svc.cluster.local, port: 9000, timeout: 2s}
+      envoyExtAuthzGrpc: {service: judge.shop.svc.cluster.local, port: 9000, timeout: 20s}
     - name: absent
       envoyExtAuthzHttp: {service: absent.shop.svc.cluster.local, port: 80, statusOnError: "503"}
     - name: absent-and-open
@@ -101,7 +101,7 @@ class AuthorizationServer:
                 """Suppresses request logging."""
 
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        threading.Thread(target=self._http.serve_forever).start()
+        threading.Thread(target=self._http.serve_forever, args=(0.05,)).start()
         self.port = self._http.server_port
         self._grpc = grpc.server(ThreadPoolExecutor(4))
         external_auth_pb2_grpc.add_AuthorizationServicer_to_server(self, self._grpc)
@@ -151,7 +151,7 @@ class Backend:
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
-        threading.Thread(target=self._server.serve_forever).start()
+        threading.Thread(target=self._server.serve_forever, args=(0.05,)).start()
         self.port = self._server.server_port
 
     def stop(self) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, mesh
-from tests.compat.test_sidecars import cluster_with_ca
+from tests.compat.test_sidecars import cluster_with_ca, stop_all
 from tests.support.agents import Agent
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster
@@ -167,5 +167,4 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
         if "cannot reset them individually" not in agents[0].log():
             cart.assert_streams_open()
     finally:
-        for each in reversed(agents):
-            each.stop()
+        stop_all(agents)

@@ -14,6 +14,7 @@ import dns.resolver
 import dns.reversename
 import pytest
 
+from kvstore.pb.rpc_pb2 import TxnRequest
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
@@ -51,9 +52,13 @@ def dns_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DnsSetup]:
         rpc.put(key + "payment/payment-1", value("10.0.1.6", weight=3, tags=["blue"]))
         rpc.put(key + "payment/payment-2", value("10.0.1.7"))
         rpc.put(key + "six/six-1", value("fd00::6"))
-        for number in range(MANY):
-            address = f"10.1.{number // 250}.{number % 250 + 1}"
-            rpc.put(f"{key}big/big-{number}", value(address))
+        for first in range(0, MANY, 100):
+            txn = TxnRequest()
+            for number in range(first, first + 100):
+                put = txn.success.add().request_put
+                put.key = f"{key}big/big-{number}".encode()
+                put.value = value(f"10.1.{number // 250}.{number % 250 + 1}").encode()
+            rpc.call("KV", "Txn", txn)
         yield DnsSetup(port, on_53, directory)
 
 

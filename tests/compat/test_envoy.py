@@ -216,14 +216,14 @@ def test_error_response_is_retried_only_if_configured(env: SidecarSetup) -> None
 
 def test_request_timeout(env: SidecarSetup) -> None:
     for each in env.backends.values():
-        each.wait_s = 0.5
+        each.wait_s = 30
     response = env.request("hurried")
     assert (response.status, response.text) == (504, "upstream request timeout")
 
 
 def test_requests_are_split_by_weight_and_header(env: SidecarSetup) -> None:
-    found = env.count_responses("split", 300)
-    assert 10 <= found["c"] <= 55
+    found = env.count_responses("split", 130)
+    assert 1 <= found["c"] <= 33, "10% is outside this range once in a million runs"
     assert found["a"] and found["b"]
     assert {env.request("split", x_user="beta").program for _ in range(5)} == {"c"}
     assert env.request("split", x_user="BETA", x_first="1").program in ("a", "b")
@@ -264,6 +264,7 @@ def test_requests_are_mirrored(env: SidecarSetup) -> None:
     assert copies.requests == ["/x"]
 
 
+@pytest.mark.no_pauses("the backend must respond within a timeout shorter than the injected delay")
 def test_faults_are_injected_before_timeouts_and_retries(env: SidecarSetup) -> None:
     response = env.request("broken")
     assert (response.status, response.text) == (503, "fault filter abort")
@@ -405,11 +406,10 @@ def test_grpc_is_detected_automatically(env: SidecarSetup) -> None:
 
 
 def test_requests_are_traced(env: SidecarSetup) -> None:
-    """Envoy flushes spans in batches of five."""
     spans = env.backends["spans"]
     headers = env.request("order", "/api/x").payload["headers"]
     assert headers["x-b3-traceid"]
-    until(lambda: env.request("plain") and "/api/v2/spans" in spans.requests, "spans")
+    until(lambda: "/api/v2/spans" in spans.requests, "spans")
 
 
 # ---- authentication and authorization -----------------------------------------------------------

@@ -68,7 +68,8 @@ def binaries(request: pytest.FixtureRequest) -> EtcdBinaries:
     )
 
 
-SEEDS = fresh(20 if NIGHT else 2)
+FIRST_SEED, *MORE_SEEDS = fresh(20 if NIGHT else 2)
+SEEDS = (FIRST_SEED, *(pytest.param(each, marks=pytest.mark.nightly) for each in MORE_SEEDS))
 STEPS = 300
 
 

@@ -14,6 +14,9 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
+import grpc
+from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
+
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import SCHEMA, read
 from kvstore.extensions.mesh.model import AnyResource, Kind
@@ -183,16 +186,33 @@ def test_grpc_client_accepts_every_field(documents: list[AnyResource]) -> None:
         discovery.stop()
 
 
+def serve_no_secrets(server: grpc.Server) -> None:
+    """Reports every secret as missing, as an agent does. Otherwise Envoy waits 30 s for them."""
+
+    def respond(requests: Any, _context: Any) -> Iterator[DeltaDiscoveryResponse]:
+        for each in requests:
+            if names := each.resource_names_subscribe:
+                yield DeltaDiscoveryResponse(type_url=each.type_url, removed_resources=names)
+
+    handler = grpc.stream_stream_rpc_method_handler(
+        respond, DeltaDiscoveryRequest.FromString, DeltaDiscoveryResponse.SerializeToString
+    )
+    service = "envoy.service.secret.v3.SecretDiscoveryService"
+    server.add_generic_rpc_handlers(
+        [grpc.method_handlers_generic_handler(service, {"DeltaSecrets": handler})]
+    )
+
+
 def test_every_gateway_api_field_is_accepted(
     gateway_api_resources: list[AnyResource], tmp_path: Path
 ) -> None:
     translation = Translation(Policies(gateway_api_resources), SHOP)
-    discovery = XdsServer(translation)
+    discovery = XdsServer(translation, serve_no_secrets)
     plain, *listen = free_ports(4)
     calls = dict(zip(("requests", "calls", "database"), listen, strict=True))
     node_metadata = {
         "a": {"calls": {name: f"127.0.0.1:{port}" for name, port in calls.items()}},
-        "b": gateways.gateway_metadata(f"127.0.0.1:{plain}") | {"credentials": "tracing"},
+        "b": gateways.gateway_metadata(f"127.0.0.1:{plain}") | {"credentials": "discovery"},
     }
     programs: list[Any] = []
     try:

@@ -175,13 +175,13 @@ def test_mirroring_timeouts_and_retries(env: GatewayFixture) -> None:
             f"{name} receives the mirrored request",
         )
     one = env.applications["one"]
-    one.wait_s = 0.5
+    one.wait_s = 30
     assert env.request("GET a.example.com/hurried").status == 504
     assert env.request("GET a.example.com/tried").status == 504
     one.reset()
     one.status = 503
     assert env.request("GET a.example.com/again").status == 503
-    assert len(one.requests) == 3
+    assert one.requests.count("/again") == 3
 
 
 def test_retries_after_a_connection_error_and_a_backend_timeout(env: GatewayFixture) -> None:

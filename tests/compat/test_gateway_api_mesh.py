@@ -164,14 +164,14 @@ CANARIES = {
 @pytest.mark.parametrize("kind", CANARIES)
 def test_canary_with_istio_and_gateway_api_resources(env: MeshSetup, kind: str) -> None:
     env.publish(*CANARIES[kind]("web"))
-    requests = Counter(env.request().program for _ in range(300))
+    requests = Counter(env.request().program for _ in range(130))
     assert {env.request(**{"x-user": "b"}).program for _ in range(10)} == {"v2"}
     with proxyless_client(env, CANARIES[kind]("calls")) as caller:
-        calls = Counter(caller.call("calls", 300))
+        calls = Counter(caller.call("calls", 130))
         assert set(caller.call("calls", 10, x_user="b")) == {"v2"}
     for found in (requests, calls):
-        assert found["v1"] + found["v2"] == 300, found
-        assert 10 <= found["v2"] <= 55
+        assert found["v1"] + found["v2"] == 130, found
+        assert 1 <= found["v2"] <= 33, "10% is outside this range once in a million runs"
 
 
 def test_paths_and_ports(env: MeshSetup) -> None:

@@ -77,6 +77,7 @@ def listener(port: int) -> dict[str, Any]:
     }
 
 
+@pytest.mark.no_pauses("a member waits only 0.4 s for a quota grant")
 def test_envoy_enforces_usage_plan(tmp_path: Path) -> None:
     envoy()
     (port,) = free_ports(1)

@@ -40,7 +40,7 @@ def instances() -> Iterator[tuple[Instance, ...]]:
         EchoBackend("payment"),
         socketserver.ThreadingTCPServer(("127.0.0.1", 0), _DroppingHandler),
     )
-    threading.Thread(target=dying.serve_forever, daemon=True).start()
+    threading.Thread(target=dying.serve_forever, args=(0.05,), daemon=True).start()
     ports = (good.server_port, dying.server_address[1])
     yield tuple(
         Instance("shop", "payment", str(port), "127.0.0.1", {"main": port}) for port in ports

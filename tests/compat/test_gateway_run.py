@@ -59,6 +59,7 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_
 """A backend with the arguments PORT and STATE. Only its health check fails while STATE exists."""
 
 
+@pytest.mark.no_pauses("a member waits only 0.4 s for a quota grant")
 def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
     envoy()
     payment, redis = EchoBackend("payment"), free_ports(1)[0]
@@ -116,6 +117,7 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
         assert not client.registry.get_instances("gateway")
 
 
+@pytest.mark.no_pauses("the election must finish within the 2.5 s that members wait for a leader")
 def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
     envoy()
     payment, (port,) = EchoBackend("payment"), free_ports(1)

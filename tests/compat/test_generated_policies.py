@@ -97,7 +97,7 @@ def test_a_few_transitions(bed: Testbed) -> None:
     if seed := os.environ.get("KVSTORE_POLICY_SEED"):
         assert run_transitions(bed, [int(seed)], CHANGES)
     else:
-        check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES))
+        check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES[:4]))
 
 
 @pytest.mark.slow

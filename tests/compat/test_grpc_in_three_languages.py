@@ -183,7 +183,8 @@ def test_client_applies_registry_changes(
     env = ProxylessSetup(cluster, shops, language(), tmp_path)
     served_by = env.served_by
     try:
-        assert served_by("a", "b")()
+        # gRPC uses only the first instance until it has connected to the second.
+        until(served_by("a", "b"), "both instances respond")
 
         # Drain an instance. The Java client ACKs shortly before it applies the update.
         assert env.drain(env.service, "a") == 1
@@ -204,7 +205,7 @@ def test_client_applies_registry_changes(
             lambda: env.drain(env.late, "a") == 1,
             "the client acknowledges an update from that member",
         )
-        until(served_by("b", late=True), "which count")
+        until(served_by("b", late=True), "the client applies that update")
         env.member.start()
         env.shift_traffic(0)
         until(served_by("a"), "the client catches up on the missed change")
@@ -249,7 +250,7 @@ def test_one_address_for_all_members(
     every = ",".join(each.endpoint for each in cluster.servers)
     env = ProxylessSetup(cluster, shops, python(), tmp_path, f"--server=ipv4:{every}")
     try:
-        assert env.served_by("a", "b")()
+        until(env.served_by("a", "b"), "both instances respond")
         env.member.kill()
         env.shift_traffic(0)
         until(env.served_by("a"), "another member sends the update")

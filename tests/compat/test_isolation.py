@@ -131,14 +131,16 @@ def outcomes(pid: int, *targets: tuple[str, int]) -> dict[tuple[str, int], str]:
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     require_networks()
     directory = tmp_path_factory.mktemp("isolation")
-    with cluster_with_ca(directory) as cluster, contextlib.ExitStack() as cleanup:
+    cluster = cluster_with_ca(directory)
+    endpoint = with_socket(cluster, directory)
+    with cluster, contextlib.ExitStack() as cleanup:
         serve = (sys.executable, "-c", SERVE, *map(str, (APPLICATION, DATABASE, CACHE)))
         command = ("unshare", "--net", "sh", "-ec", f'{NETWORK}exec "$@"', "sh", *serve)
         server = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         cleanup.callback(server.kill)
         assert server.stdout and server.stdout.readline()
         assert network_of(server.pid) != network_of("self")
-        found = Host(server.pid, directory, with_socket(cluster, directory), cleanup)
+        found = Host(server.pid, directory, endpoint, cleanup)
         found.spawn()
         yield found
 

@@ -27,9 +27,9 @@ def count(rpc: Rpc) -> int:
     return found
 
 
-def fill(rpc: Rpc) -> None:
-    """Writes more keys than etcdctl copies in one batch, 100 per transaction."""
-    for hundred in range(11):
+def fill(rpc: Rpc, keys: int) -> None:
+    """Writes the keys, 100 per transaction."""
+    for hundred in range(keys // 100):
         txn = rpc_pb2.TxnRequest()
         for number in range(100 * hundred, 100 * (hundred + 1)):
             put = txn.success.add().request_put
@@ -37,8 +37,9 @@ def fill(rpc: Rpc) -> None:
         rpc.call("KV", "Txn", txn)
 
 
-@pytest.mark.parametrize("direction", ["etcd-to-us", "us-to-etcd"])
-def test_mirror(direction: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("direction", "keys"), [("etcd-to-us", 200), ("us-to-etcd", 1100)])
+def test_mirror(direction: str, keys: int, tmp_path: Path) -> None:
+    """etcdctl reads the source in batches of 1,000 keys, and writes the keys one at a time."""
     etcdctl, etcd = require("etcdctl"), require("etcd")
     kinds = ((etcd,), KVSTORE) if direction == "etcd-to-us" else (KVSTORE, (etcd,))
     with (
@@ -47,7 +48,7 @@ def test_mirror(direction: str, tmp_path: Path) -> None:
         Rpc(source.endpoints) as here,
         Rpc(target.endpoints) as there,
     ):
-        fill(here)
+        fill(here, keys)
         mirror = subprocess.Popen(
             [etcdctl, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints],
             env={**os.environ, "ETCDCTL_API": "3"},
@@ -55,13 +56,13 @@ def test_mirror(direction: str, tmp_path: Path) -> None:
             stderr=subprocess.PIPE,
         )
         try:
-            until(lambda: count(there) == 1100, "a copy", timeout_s=30)
+            until(lambda: count(there) == keys, "a copy", timeout_s=30)
             assert contents(there) == contents(here)
             here.put("new/1", "while mirroring")
             here.put("new/2", "x")
             here.delete("new/2")
             here.delete("old/", "old/00100")
-            until(lambda: count(there) == 1001, "the changes are mirrored", timeout_s=30)
+            until(lambda: count(there) == keys - 99, "the changes are mirrored", timeout_s=30)
             assert mirror.poll() is None, mirror.stderr and mirror.stderr.read()
         finally:
             mirror.kill()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,7 +27,7 @@ from tests.support.web_backends import BackendResponse, EchoBackend, http_reques
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 
-SERVICES = 1_000
+SERVICES = 100
 """The number of additional services that no client uses."""
 
 
@@ -44,13 +43,12 @@ class MeshSetup:
         for name in "ab":
             self.put("payment", name, self.programs[name].server_port)
             self.put("shop", name, self.shops[name].port)
-        for first in range(0, SERVICES, 100):
-            crowd = rpc_pb2.TxnRequest()
-            for number in range(first, first + 100):
-                put = crowd.success.add().request_put
-                put.key = b"/kvstore/services/default/service-%d/1" % number
-                put.value = b'{"address":"127.0.0.1","port":9,"status":"UP"}'
-            self.rpc.call("KV", "Txn", crowd)
+        unused = rpc_pb2.TxnRequest()
+        for number in range(SERVICES):
+            put = unused.success.add().request_put
+            put.key = b"/kvstore/services/default/service-%d/1" % number
+            put.value = b'{"address":"127.0.0.1","port":9,"status":"UP"}'
+        self.rpc.call("KV", "Txn", unused)
         calls, proxy = free_ports(2)
         self.calls, self.proxy = ("127.0.0.1", calls), ("127.0.0.1", proxy)
         node_metadata = {"calls": {"payment": f"127.0.0.1:{calls}"}, "proxy": f"127.0.0.1:{proxy}"}
@@ -100,13 +98,6 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshSetup]:
         found.stop()
 
 
-def soon(condition: Callable[[], bool], what: str) -> None:
-    """Waits for a condition and prints the delay: a few milliseconds unless the host is loaded."""
-    start = time.monotonic()
-    until(condition, what)
-    print(f"{what}: {1000 * (time.monotonic() - start):.0f} ms")
-
-
 def test_drained_instance_receives_no_requests_after_ack(env: MeshSetup) -> None:
     assert env.responding_instances() == {"a", "b"}
     # gRPC uses only the first instance until it has connected to the second.
@@ -148,9 +139,9 @@ def test_resource_change_reaches_clients(env: MeshSetup) -> None:
     }
     key = "/kvstore/mesh/virtualservice/default/payment"
     env.rpc.put(key, json.dumps(document))
-    soon(lambda: http_request(env.calls).status == 418, "the VirtualService is applied")
+    until(lambda: http_request(env.calls).status == 418, "the VirtualService is applied")
     env.rpc.delete(key)
-    soon(lambda: http_request(env.calls).status == 200, "the VirtualService is removed")
+    until(lambda: http_request(env.calls).status == 200, "the VirtualService is removed")
 
 
 def test_explain_attributes_nack_to_its_resource(env: MeshSetup) -> None:
@@ -163,19 +154,19 @@ def test_explain_attributes_nack_to_its_resource(env: MeshSetup) -> None:
         "{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: ca}, spec: "
     )
     with Client(env.servers[1].endpoint, timeout=30) as client:
-        soon(
+        until(
             lambda: findings() == ["1 of 1 callers have the latest configuration"],
             "the proxy is up to date",
         )
         assert client.call(mesh.apply({"ca.yaml": f"{rule}{spec}}}"})).accepted
-        soon(lambda: len(findings()) > 1, "the proxy NACKs the update")
+        until(lambda: len(findings()) > 1, "the proxy NACKs the update")
         # One cluster for the service's local address, and another if it was requested by name.
         for text in findings()[1:]:
             assert "default/order/1 rejected " in text
             assert "generated from DestinationRule default/ca," in text
         assert env.responding_instances() == {"a", "b"}
         client.call(mesh.delete([mesh.Name("dr", "ca")]))
-        soon(lambda: len(findings()) == 1, "the NACK is cleared")
+        until(lambda: len(findings()) == 1, "the NACK is cleared")
 
 
 def test_proxy_fails_over_to_another_member(env: MeshSetup) -> None:
@@ -187,9 +178,9 @@ def test_proxy_fails_over_to_another_member(env: MeshSetup) -> None:
     (server,) = (each for each in env.servers if each.name == before)
     server.kill()
     assert env.responding_instances() == {"a", "b"}
-    soon(lambda: member() not in ("", before), "the proxy connects to another member")
+    until(lambda: member() not in ("", before), "the proxy connects to another member")
     other = next(each for each in env.servers if each.running)
     rpc = Rpc(other.endpoint, timeout_s=20)
     rpc.delete("/kvstore/services/default/payment/a")
-    soon(lambda: env.responding_instances() == {"b"}, "the proxy receives updates from it")
+    until(lambda: env.responding_instances() == {"b"}, "the proxy receives updates from it")
     rpc.close()

@@ -67,7 +67,7 @@ def backend(name: str) -> Iterator[Instance]:
             pass
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         port = server.server_address[1]
         ports = {"http": port}
         yield Instance(service="payment", id=name, address="127.0.0.1", ports=ports, ttl_s=3600)

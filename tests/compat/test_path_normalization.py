@@ -7,11 +7,11 @@ import re
 import socket
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -47,6 +47,8 @@ SPELLINGS = (
     *("//v1/admin/%FF", "//v1/admin/\xff", "//v1/admin?a=b"),
 )
 """Paths that some applications resolve to `/v1/admin`."""
+SAMPLE = (*SPELLINGS[:-7:5], *SPELLINGS[-7:])
+"""Every separator in both positions and every kind of dot segment, but not all combinations."""
 
 
 def deny(name: str = "admin", **operation: list[str]) -> str:
@@ -61,18 +63,19 @@ def split(host: str, **annotations: str) -> tuple[str, str]:
     return admin, route(name, EVERYTHING, host)
 
 
-def exchange(connection: socket.socket, path: str, host: str, headers: str = "") -> str | int:
-    """Returns the path that the application received, or else the status."""
-    connection.sendall(f"GET {path} HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n".encode("latin-1"))
+def exchange(connection: socket.socket, path: str, host: str) -> tuple[str | int, bool]:
+    """Returns the path that the application received, or else the status, and whether the proxy
+    closes the connection."""
+    connection.sendall(f"GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n".encode("latin-1"))
     with closing(HTTPResponse(connection)) as response:
         response.begin()
         body = response.read()
-    return json.loads(body)["path"] if response.status == 200 else response.status
+    result = json.loads(body)["path"] if response.status == 200 else response.status
+    return result, response.will_close
 
 
-def received(port: int, path: str, host: str = "shop.test", headers: str = "") -> str | int:
-    with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
-        return exchange(connection, path, host, headers)
+def received(port: int, path: str, host: str = "shop.test") -> str | int:
+    return all_received(port, [path], host)[0]
 
 
 def is_admin(path: str | int) -> bool:
@@ -86,8 +89,23 @@ def is_admin(path: str | int) -> bool:
     return segments[:2] == ["v1", "admin"]
 
 
-def bypasses(port: int, host: str = "shop.test") -> list[str]:
-    return [each for each in SPELLINGS if is_admin(received(port, each, host))]
+def all_received(port: int, paths: Iterable[str], host: str = "shop.test") -> list[str | int]:
+    """Sends the requests on one connection, for as long as the proxy keeps it open."""
+    found: list[str | int] = []
+    remaining = iter(paths)
+    for first in remaining:
+        with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
+            for path in chain([first], remaining):
+                result, will_close = exchange(connection, path, host)
+                found.append(result)
+                if will_close:
+                    break
+    return found
+
+
+def bypasses(port: int, host: str = "shop.test", paths: Sequence[str] = SPELLINGS) -> list[str]:
+    results = zip(paths, all_received(port, paths, host), strict=True)
+    return [path for path, result in results if is_admin(result)]
 
 
 @pytest.fixture(scope="module")
@@ -101,8 +119,15 @@ def test_the_spellings_reach_an_unprotected_application(site: Site) -> None:
     assert len(bypasses(site.gateway.port)) > 0.9 * len(SPELLINGS)
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_no_spelling_avoids_a_check(site: Site, mode: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "paths"),
+    [
+        pytest.param("DEFAULT", SPELLINGS, id="DEFAULT"),
+        *(pytest.param(mode, SAMPLE, id=f"{mode}-sample") for mode in MODES[1:]),
+        *(pytest.param(mode, SPELLINGS, id=mode, marks=pytest.mark.nightly) for mode in MODES[1:]),
+    ],
+)
+def test_no_spelling_avoids_a_check(site: Site, mode: str, paths: Sequence[str]) -> None:
     site.programs["a"].status = 403
     checked = {"to": [{"operation": {"hosts": ["custom.test"], "paths": ["/v1/admin*"]}}]}
     allowed = [
@@ -125,7 +150,7 @@ def test_no_spelling_avoids_a_check(site: Site, mode: str) -> None:
     until(lambda: received(port, "/v1/admin", "limit.test") == 429, "the limit is reached")
     names = ("deny", "template", "custom", "allow", "except", "key", "limit", "only")
     hosts = [f"{name}.test" for name in names]
-    assert {host: found for host in hosts if (found := bypasses(port, host))} == {}
+    assert {host: found for host in hosts if (found := bypasses(port, host, paths))} == {}
     assert {received(port, "/public/a", host) for host in hosts} == {"/public/a"}
 
 
@@ -241,11 +266,11 @@ def test_the_script_decodes_like_envoy(site: Site) -> None:
     paths = [f"/{''.join(each)}?b=/..%2F" for each in product(parts, repeat=3)]
     port, everything = site.gateway.port, route("all", EVERYTHING)
     site.apply(everything, paths="BASE")
-    normalized = [str(received(port, each)) for each in paths]
+    normalized = map(str, all_received(port, paths))
     site.apply(everything, paths="DECODE_AND_MERGE_SLASHES")
-    expected = [received(port, each) for each in normalized]
+    expected = all_received(port, normalized)
     site.apply(everything, deny())
-    assert [received(port, each) for each in paths] == expected
+    assert all_received(port, paths) == expected
 
 
 def test_a_listener_without_the_script_denies(site: Site) -> None:
@@ -328,7 +353,7 @@ def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> No
         with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as warm:
             warm.connect()
             warm.auto_open = 0
-            while not done.is_set():
+            while not done.wait(0.005):
                 send(warm)
                 with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as cold:
                     send(cold)

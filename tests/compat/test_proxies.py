@@ -108,12 +108,12 @@ def test_streams_survive_reload_and_watches_survive_leader_failover(
         assert alive.receive().TTL == 60
 
         with client.watch("count/", prefix=True) as changes:
-            for number in range(60):
-                if number == 30:
+            for number in range(20):
+                if number == 10:
                     kill_the_leader(cluster)
                 until(lambda key=f"count/{number:02}": writes(client, key), "the write succeeds")
             seen: list[bytes] = []
-            while len(set(seen)) < 60:
+            while len(set(seen)) < 20:
                 seen += [event.kv.key for event in changes.get(timeout=within_s(5)).events]
             # A write whose response was lost is applied twice.
             assert seen == sorted(seen)

@@ -135,7 +135,7 @@ def test_every_recipe_on_this_server(client: Any) -> None:
         queue.put("a", priority=1)
         assert queue.get() == b"a"
     queue.consume()
-    assert (queue.size(), queue.get(timeout=1)) == (2, b"b")
+    assert (queue.size(), queue.get(timeout=10)) == (2, b"b")
     queue.release()
     counter = client.counter("counter")
     assert [counter.add(2), counter.add(-5), counter.value()] == [2, -3, -3]

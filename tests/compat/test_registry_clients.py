@@ -49,7 +49,7 @@ def put(address: str, path: str, body: Any) -> None:
 
 def test_py_consul(members: Registries, tmp_path: Path) -> None:
     command = [sys.executable, SOURCES / "use_py_consul.py"]
-    path = libraries("py-consul", "py-consul==1.8.0")
+    path = libraries("py-consul", "--no-deps", "py-consul==1.8.0")  # it needs only `requests`
     with members.in_front(members.consul, tmp_path) as address:
         output = run(command, members.cluster, address, PYTHONPATH=str(path))
     assert output.endswith("py-consul: all passed\n"), output

@@ -99,6 +99,12 @@ class SharedEnvoySetup:
         """Sends a request to `payment` on behalf of a workload."""
         return http_request(self.payment_address(caller), path)
 
+    def try_call(self, caller: str) -> str:
+        """Returns the response body, or "" if the workload or Envoy is not listening yet."""
+        with suppress(ConnectionError):
+            return self.call(caller).text
+        return ""
+
     def pids(self, what: str) -> list[int]:
         return [int(pid) for pid in re.findall(rf"started {what}\S*  pid=(\d+)", self.agent.log())]
 
@@ -218,14 +224,8 @@ def test_workload_crash_does_not_affect_others(env: SharedEnvoySetup) -> None:
         load.await_more()
     assert set(load.responses) == {"payment"}
     assert "was killed by SIGKILL; restarting" in env.agent.log()
-
-    def cart_calls() -> bool:
-        # Its status may still be that of the killed process.
-        with suppress(ConnectionRefusedError):
-            return env.call("cart").status == 200
-        return False
-
-    until(cart_calls, "the new process calls through the shared Envoy")
+    # Its status may still be that of the killed process.
+    until(lambda: env.try_call("cart").endswith("/sa/cart"), "the new process calls through Envoy")
 
 
 def test_killed_envoy_is_restarted_for_all_workloads(env: SharedEnvoySetup) -> None:
@@ -233,4 +233,4 @@ def test_killed_envoy_is_restarted_for_all_workloads(env: SharedEnvoySetup) -> N
     until(lambda: len(env.pids("envoy")) == 2, "Envoy is restarted")
     env.await_up()
     for name in ("order", "cart"):
-        until(lambda name=name: env.call(name).text.endswith(f"/sa/{name}"), f"{name} calls")
+        until(lambda name=name: env.try_call(name).endswith(f"/sa/{name}"), f"{name} calls")

@@ -17,14 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.exits import StartError
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
+from tests.support.envoys import envoy
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
@@ -104,25 +103,24 @@ class MeshSetup:
         return ip, int(port)
 
     def stop(self) -> None:
-        for agent in self.agents:
-            if agent.process.poll() is None:
-                agent.send(signal.SIGTERM)
-        for agent in self.agents:
-            agent.wait()
+        stop_all(self.agents)
         self.client.close()
         self.zipkin.stop()
         self.otlp.stop()
 
 
+def stop_all(agents: list[Agent]) -> None:
+    """Stops the agents concurrently."""
+    for agent in agents:
+        agent.send(signal.SIGTERM)
+    for agent in agents:
+        agent.wait()
+
+
 def cluster_with_ca(directory: Path) -> Cluster:
     """Returns a cluster that can issue workload certificates. Skips the test if Envoy is
     missing."""
-    try:
-        find_envoy()
-    except StartError as error:
-        if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
-            raise
-        pytest.skip(error.message)
+    envoy()
     keys = directory / "secrets.keys"
     keys.write_bytes(b64encode(b"k" * 32))
     keys.chmod(0o600)
@@ -144,7 +142,7 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshSetup]:
 class Load:
     """A steady stream of requests to an address, including slow ones."""
 
-    def __init__(self, address: tuple[str, int], interval_s: float = 0.02) -> None:
+    def __init__(self, address: tuple[str, int], interval_s: float = 0.05) -> None:
         self.responses: Counter[str] = Counter()
         self._address = address
         self._interval_s = interval_s
@@ -177,9 +175,12 @@ class Load:
             self.responses[text if response.status == 200 else f"{response.status} {text}"] += 1
         connection.close()
 
-    def await_more(self, count: int = 50) -> None:
+    def await_more(self, count: int = 20) -> None:
         enough = self.responses.total() + count
         until(lambda: self.responses.total() >= enough, "more responses")
+
+    def await_from(self, *names: str) -> None:
+        until(lambda: all(self.responses[each] for each in names), f"responses from {names}")
 
 
 def test_service_to_service_request(env: MeshSetup) -> None:
@@ -220,8 +221,9 @@ def test_requests_are_logged(env: MeshSetup) -> None:
     assert (line["client"], line["status"]) == ("spiffe://cluster.local/ns/default/sa/order", 200)
 
 
+@pytest.mark.no_pauses("`mesh top` measures the request rate over half a second")
 def test_mesh_top_and_traffic_metrics(env: MeshSetup) -> None:
-    with Load(env.payment()) as load:
+    with Load(env.payment(), interval_s=0.02) as load:
         load.await_more()
         command = [sys.executable, "-m", "kvstore.cli.main", "mesh", "top", "--count=1", "-w=json"]
         done = subprocess.run(
@@ -245,7 +247,7 @@ def test_mesh_top_and_traffic_metrics(env: MeshSetup) -> None:
 
 def test_instance_replacement_causes_no_errors(env: MeshSetup) -> None:
     with Load(env.payment()) as load:
-        load.await_more()
+        load.await_from("payment-0", "payment-1")
         agent = env.payments[1]
         agent.stop()
         load.await_more()
@@ -254,7 +256,7 @@ def test_instance_replacement_causes_no_errors(env: MeshSetup) -> None:
         assert set(load.responses) == {"payment-0"}
         env.payments[1] = env.start("payment-1", env.ports[1])
         env.await_up("payment", 2)
-        until(lambda: "payment-1" in load.responses, "the new instance receives requests")
+        load.await_from("payment-1")
     assert set(load.responses) == {"payment-0", "payment-1"}, "no request may fail"
     log = agent.log()
     address_pattern = re.compile(r"accepts inbound traffic at (\S+)")
@@ -308,10 +310,11 @@ def test_traffic_continues_while_cluster_is_down(env: MeshSetup) -> None:
 
     with Load(env.payment()) as load:
         server.kill()
-        load.await_more(100)
+        load.await_more()
+        load.await_from("payment-0", "payment-1")
         server.start()
         until(drained, "order's sidecar has reconnected")
-        load.await_more(100)
+        load.await_more()
         before = set(load.responses)
         load.responses.clear()
         load.await_more()

@@ -30,12 +30,13 @@ from kvstore.extensions.mesh.agent.transparent.rules import NamespaceConfig
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.checks.thresholds import ProbeVerdict
-from tests.compat.test_sidecars import STRICT, cluster_with_ca
+from tests.compat.test_sidecars import STRICT, cluster_with_ca, stop_all
 from tests.support.agents import CALLING_SERVICE, Agent, is_alive
-from tests.support.plain_http_clients import PYTHON, programs
+from tests.support.event_loops import in_real_time
+from tests.support.plain_http_clients import programs
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import until, until_async, within_s
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend, http_request
 
@@ -46,6 +47,7 @@ ALL = Selection(health=Health.ALL)
 ORDER = "URI=spiffe://cluster.local/ns/default/sa/order"
 EXTERNAL_IP = "203.0.113.9"
 """An address reserved for documentation. The tests assign it inside their own namespace."""
+CURL = ("curl", "--silent", "--show-error", "--fail")
 GREETING = """
 import os, socketserver
 class Greeting(socketserver.StreamRequestHandler):
@@ -143,7 +145,7 @@ spec:
 
 def require_networks() -> None:
     """Skips the test if network namespaces cannot be created."""
-    for tool in ("ip", "nft", "unshare", "nsenter"):
+    for tool in ("ip", "nft", "unshare", "nsenter", "curl"):
         require(tool)
     result = subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True, text=True)
     if result.returncode:
@@ -176,13 +178,11 @@ class AgentAt(Agent):
 
 
 def with_socket(cluster: Cluster, directory: Path) -> str:
-    """Adds a Unix socket listener, which other network namespaces can reach, and returns its
-    URL."""
+    """Adds a Unix socket listener, which other network namespaces can reach, to a cluster that has
+    not started. Returns its URL."""
     (server,) = cluster.servers
     path = f"unix://{directory}/kv.sock"
-    server.kill()
     server.extra += (f"--listen-client-urls=http://{server.endpoint},{path}",)
-    server.start()
     return path
 
 
@@ -233,17 +233,13 @@ class TransparentSetup:
         return run_in_namespace(self.order, *command)
 
     def fetch(self, url: str) -> str:
-        """Fetches a URL with a Python script in the namespaces of `order`, and returns the body."""
-        done = self.run_in_order_namespace(*PYTHON, url)
+        """Fetches a URL with curl in the namespaces of `order`, and returns the body."""
+        done = self.run_in_order_namespace(*CURL, url)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
     def stop(self) -> None:
-        for agent in self.agents:
-            if agent.process.poll() is None:
-                agent.send(signal.SIGTERM)
-        for agent in self.agents:
-            agent.wait()
+        stop_all(self.agents)
         self.client.close()
 
 
@@ -287,7 +283,7 @@ def test_dns_queries_to_any_server_are_intercepted(env: TransparentSetup) -> Non
 
 
 def test_server_first_and_http_services_can_share_a_port(env: TransparentSetup) -> None:
-    done = env.run_in_order_namespace(sys.executable, "-c", TALK, "greeting", str(env.port))
+    done = env.run_in_order_namespace(sys.executable, "-S", "-c", TALK, "greeting", str(env.port))
     assert done.stdout.split() == ["welcome", "HELLO"], done.stderr
     assert env.fetch(f"http://payment:{env.port}/") == "payment"
 
@@ -302,9 +298,9 @@ def test_host_loopback_stays_reachable(env: TransparentSetup) -> None:
 
 
 def test_udp_that_cannot_be_redirected_fails_immediately(env: TransparentSetup) -> None:
-    outside = env.run_in_order_namespace(sys.executable, "-c", SEND, "192.0.2.1")
+    outside = env.run_in_order_namespace(sys.executable, "-S", "-c", SEND, "192.0.2.1")
     assert "PermissionError" in outside.stderr
-    loopback = env.run_in_order_namespace(sys.executable, "-c", SEND, "127.0.0.1")
+    loopback = env.run_in_order_namespace(sys.executable, "-S", "-c", SEND, "127.0.0.1")
     assert "ConnectionRefusedError" in loopback.stderr
 
 
@@ -376,8 +372,9 @@ def test_killed_agent_leaves_nothing_behind(env: TransparentSetup) -> None:
 
 def test_registry_only_blocks_egress(tmp_path: Path) -> None:
     require_networks()
-    with cluster_with_ca(tmp_path) as cluster, Client(cluster.endpoints) as client:
-        path = with_socket(cluster, tmp_path)
+    cluster = cluster_with_ca(tmp_path)
+    path = with_socket(cluster, tmp_path)
+    with cluster, Client(cluster.endpoints) as client:
         (port,) = free_ports(1)
         args = ("--service=order", f"--port={port}", "--address=127.0.0.1", "--mesh")
         command = (sys.executable, "-c", CALLING_SERVICE, "order")
@@ -392,7 +389,7 @@ def test_registry_only_blocks_egress(tmp_path: Path) -> None:
             stack.callback(outside.kill)
 
             def fetch(host: str) -> str:
-                return run_in_namespace(agent, *PYTHON, f"http://{host}:{port + 1}/").stdout.strip()
+                return run_in_namespace(agent, *CURL, f"http://{host}:{port + 1}/").stdout.strip()
 
             until(lambda: fetch(EXTERNAL_IP) == "outside", "egress is allowed")
             client.call(mesh.apply({"closed.yaml": CLOSED}))
@@ -435,8 +432,9 @@ def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> 
 def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> None:
     """Two network namespaces connected by a veth pair simulate two containers."""
     require_networks()
-    with cluster_with_ca(tmp_path) as cluster, contextlib.ExitStack() as stack:
-        path = with_socket(cluster, tmp_path)
+    cluster = cluster_with_ca(tmp_path)
+    path = with_socket(cluster, tmp_path)
+    with cluster, contextlib.ExitStack() as stack:
         client = stack.enter_context(Client(cluster.endpoints))
         (port,) = free_ports(1)
         namespaces: dict[str, tuple[str, ...]] = {}
@@ -465,7 +463,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
             until(lambda each=agent: "is UP" in each.log(), f"{name} is UP", timeout_s=30.0)
 
         def fetch(host: str) -> str:
-            command = [*namespaces["order"], *PYTHON, f"http://{host}:{port}/caller"]
+            command = [*namespaces["order"], *CURL, f"http://{host}:{port}/caller"]
             return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
         # Names resolve through queries to the servers in resolv.conf, which both containers share.
@@ -473,7 +471,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
         assert fetch("10.77.0.1").strip() == "anonymous"
         past = ("setpriv", f"--regid={GROUP}", "--clear-groups")
         for host, prefix in (("127.0.0.1", ()), ("10.77.0.1", past)):
-            program = (sys.executable, "-c", CONNECT, host, str(LISTEN_PORT))
+            program = (sys.executable, "-S", "-c", CONNECT, host, str(LISTEN_PORT))
             command = [*namespaces["order"], *prefix, *program]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
             assert "ConnectionRefusedError" in done.stderr, "Envoy would loop back to itself"
@@ -483,13 +481,12 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
         assert ORDER in fetch("payment.default.svc")
 
 
-def test_missing_capabilities_are_reported(tmp_path: Path) -> None:
-    require_networks()
+def test_missing_capabilities_are_reported(env: TransparentSetup, tmp_path: Path) -> None:
     weak = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
-    args = ("--service=order", "--port=8080", "--address=127.0.0.1", "--mesh", "--transparent")
-    with cluster_with_ca(tmp_path) as cluster:
-        agent = AgentAt(weak, tmp_path / "order", cluster.endpoints, *args, "--", "sleep", "600")
-        assert agent.wait() == 125
+    (port,) = free_ports(1)
+    args = ("--service=weak", f"--port={port}", "--address=127.0.0.1", "--mesh", "--transparent")
+    agent = AgentAt(weak, tmp_path, env.cluster.endpoints, *args, "--", "sleep", "600")
+    assert agent.wait() == 125
     assert "root or the capabilities SYS_ADMIN and NET_ADMIN" in agent.log()
     assert "started sleep" not in agent.log()
 
@@ -521,7 +518,8 @@ HTTPServer(("127.0.0.1", int(sys.argv[2])), Health).serve_forever()
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: bool) -> None:
+@in_real_time("starts processes")
+async def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: bool) -> None:
     require_networks()
     port, admin, other = free_ports(3)
     config = ServiceConfig(service="a", ports={"main": port})
@@ -548,13 +546,12 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
         target = Target("127.0.0.1", port)
 
         async def ask(probe: Any) -> bool:
-            finding = await network.probe(Check(probe), target)
+            finding = await network.probe(Check(probe, timeout_s=within_s(1)), target)
             return finding.verdict is ProbeVerdict.PASSING
 
         try:
-            async with asyncio.timeout(within_s(10)):
-                while is_running and not await ask(probes["http"]):  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
+            if is_running:
+                await until_async(lambda: ask(probes["http"]), "the application is listening")
             return {name: await ask(each) for name, each in probes.items()}
         finally:
             if program:
@@ -563,7 +560,7 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
             await network.close()
 
     with socket.create_server(("127.0.0.1", other)):
-        results = asyncio.run(found())
+        results = await found()
     assert results == dict.fromkeys(("tcp", "grpc", "http"), is_running) | {
         "own command": True,
         "neighbor": True,

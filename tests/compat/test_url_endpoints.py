@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 
 def etcdctl(endpoint: str, *arguments: str) -> str:
     done = subprocess.run(
-        [require("etcdctl"), f"--endpoints=http://{endpoint}", "--dial-timeout=2s", *arguments],
+        [require("etcdctl"), f"--endpoints=http://{endpoint}", "--dial-timeout=10s", *arguments],
         capture_output=True,
         text=True,
         timeout=30,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, mesh
-from tests.compat.test_sidecars import cluster_with_ca
+from tests.compat.test_sidecars import cluster_with_ca, stop_all
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.ports import free_ports
 from tests.support.time_limits import until
@@ -70,7 +70,7 @@ def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
     details = EchoBackend("details")
     file = tmp_path / "s"
     unix_server = socketserver.ThreadingUnixStreamServer(str(file), _Handler)
-    threading.Thread(target=unix_server.serve_forever, daemon=True).start()
+    threading.Thread(target=unix_server.serve_forever, args=(0.05,), daemon=True).start()
     agents: list[Agent] = []
     with cluster_with_ca(tmp_path) as cluster, Client(cluster.endpoints) as client:
 
@@ -118,8 +118,7 @@ def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
             apply(ENTRY.format(name="details", address="127.0.0.1", app="details", more=plain))
             until(lambda: fetch(f"http://details:{details.server_port}/"), "details responds")
         finally:
-            for each in agents:
-                each.stop()
+            stop_all(agents)
             details.stop()
             unix_server.shutdown()
             unix_server.server_close()

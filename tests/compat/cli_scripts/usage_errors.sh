@@ -31,7 +31,7 @@ t move-leader
 t snapshot save
 t snapshot status
 t txn x
-t watch a --rev 1 -- false
+LIMIT_S=1 t watch a --rev 1 -- false  # waits for an event until it is terminated
 t get a --rev 100
 t lease revoke 77
 t member remove 77

@@ -3,7 +3,7 @@
 export ETCDCTL_API=3
 cd "$SCRATCH"
 
-ctl() { timeout 20 "$ETCDCTL" --endpoints="$ENDPOINT" "$@" 2>&1; }
+ctl() { timeout "${LIMIT_S:-20}" "$ETCDCTL" --endpoints="$ENDPOINT" "$@" 2>&1; }
 
 t() {
   printf '$ etcdctl %s\n' "$*"
@@ -31,12 +31,9 @@ bg() {
 
 # watchers: prints the number of watchers from the server's metrics.
 watchers() {
-  local line
   exec 3<>"/dev/tcp/${ENDPOINT%:*}/${ENDPOINT#*:}"
   printf 'GET /metrics HTTP/1.0\r\nHost: %s\r\n\r\n' "$ENDPOINT" >&3
-  while read -r line; do
-    case $line in "etcd_debugging_mvcc_watcher_total "*) echo "${line#* }" | tr -d '\r' ;; esac
-  done <&3
+  sed -n 's/^etcd_debugging_mvcc_watcher_total \([0-9]*\).*/\1/p' <&3
   exec 3>&-
 }
 
@@ -53,9 +50,9 @@ wait_watchers() {
 # wait_lines FILE N: waits up to a minute until FILE has N lines.
 wait_lines() {
   local i
-  for i in $(seq 1200); do
+  for i in $(seq 600); do
     [ "$(wc -l <"$1")" -ge "$2" ] && return
-    sleep 0.05
+    sleep 0.1
   done
   echo "only $(wc -l <"$1") of $2 lines received:"
 }
