@@ -336,7 +336,8 @@ def test_empty_subset_returns_503(env: SidecarSetup) -> None:
 
 
 def test_connect_failure_is_retried_on_another_instance(env: SidecarSetup) -> None:
-    assert set(env.count_responses("gappy", 20)) == {*BACKEND_VERSIONS}
+    """Random balancing misses one of the three backends less than once in a million runs."""
+    assert set(env.count_responses("gappy", 40)) == {*BACKEND_VERSIONS}
 
 
 def test_tls_origination_to_external_host(env: SidecarSetup) -> None:

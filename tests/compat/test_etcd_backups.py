@@ -69,7 +69,7 @@ def binaries(request: pytest.FixtureRequest) -> EtcdBinaries:
 
 
 FIRST_SEED, *MORE_SEEDS = fresh(20 if NIGHT else 2)
-SEEDS = (FIRST_SEED, *(pytest.param(each, marks=pytest.mark.nightly) for each in MORE_SEEDS))
+SEEDS = (FIRST_SEED, *(pytest.param(each, marks=pytest.mark.slow) for each in MORE_SEEDS))
 STEPS = 300
 
 
