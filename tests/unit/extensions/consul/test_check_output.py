@@ -11,9 +11,9 @@ from kvstore.extensions.consul.check_states import consul_output
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe
 from kvstore.model.checks.target_policy import network
 from tests.support.event_loops import on_loop
+from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import serving
-from tests.unit.model.checks.test_probes import closed_port
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_output_format(probe: Probe | None, stored: str, shown: str) -> None:
 
 @on_loop
 async def test_failure_explains_loopback_and_omits_credentials(tmp_path: Path) -> None:
-    port = await closed_port()
+    port = free_ports(1)[0]
     async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
         (registry,) = api.opened.world.registries.values()
         await until_async(lambda: registry.catalog.checkers)
