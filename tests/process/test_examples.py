@@ -24,9 +24,10 @@ import httpx
 import pytest
 
 from kvstore.testing import TemporaryCluster
-from tests.process.test_demo import BASE, processes_in
+from tests.process.test_demo import processes_in
 from tests.support.builds import ROOT, environment
 from tests.support.envoys import envoy
+from tests.support.ports import free_range
 from tests.support.time_limits import until
 from tests.support.tools import require
 from tests.support.web_servers import WebServer
@@ -100,7 +101,7 @@ def test_a_demo_runs_to_its_end(path: Path, python: Path, tmp_path: Path) -> Non
     for suffix in INTERPRETERS.keys() & {each.suffix for each in path.parent.iterdir()}:
         require(INTERPRETERS[suffix])
     source = "".join(each.read_text() for each in path.parent.glob("*.py"))
-    options = ("--quick", f"--base-port={BASE}", f"--directory={tmp_path}")
+    options = ("--quick", f"--base-port={free_range(24)}", f"--directory={tmp_path}")
     known = re.findall(r'add_argument\(\s*"(--[\w-]+)', source)
     output = run(path, *(it for it in options if it.partition("=")[0] in known), python=python)
     # A demo prints the errors of its commands and carries on.
