@@ -5,9 +5,13 @@ the child shares the parent's poller and inherits held locks. It can also abort 
 at all: the handlers cancel the inherited calls, which wakes their waiters, whose state is on the
 stacks of threads that no longer exist.
 
-Before a fork, this module therefore waits for blocking calls to return, holds back new ones, and
-pauses the threads in which grpcio waits for streams. No call is canceled and no connection is
-closed. Where that is not enough, the child's clients raise an error instead of using gRPC.
+Before a fork, this module therefore holds back new calls, pauses the threads that wait for
+responses and streams, and hides the connections from the child. No call is canceled and no
+connection is closed. Where that is not enough, the child's clients raise an error instead of using
+gRPC.
+
+A signal handler can run, raise or fork anywhere in the hooks. Every step can therefore be repeated,
+and records how to undo a change before it makes the change.
 """
 
 from __future__ import annotations
@@ -19,11 +23,15 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from _queue import SimpleQueue
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, partial
+from operator import methodcaller
+from types import FrameType
 from typing import Any, TypeVar
 
+from kvstore.client.fork_sockets import Placeholder, grpc_sockets, ignore_system_errors
 from kvstore.client.limits import FORK_WAIT_S
 
 __all__ = (
@@ -35,12 +43,20 @@ __all__ = (
     "track_stream",
     "untrack_channel",
     "unusable_reason",
+    "yield_to_fork",
 )
 
 T = TypeVar("T")
 
 _POLL_S = 0.001
 _POLL_MAX_S = 0.05
+_GRACE_S = 0.1
+"""The age up to which a fork lets a request finish instead of pausing its thread."""
+_STALLED_WAITS = 6
+"""The multiple of `FORK_WAIT_S` after which threads stop waiting for a fork."""
+_ATTEMPTS = 20
+"""How often a hook starts over after an exception."""
+_WAKEUP = object()
 _SPARE_THREADS = 20
 """More than gRPC's fork handlers start in the child: up to 16 workers and their supervisor."""
 
@@ -49,7 +65,7 @@ _ON = ("1", "true", "yes")
 _OFF = ("0", "false", "f", "no", "n")
 
 _SPAWN = "or use the 'spawn' start method of multiprocessing"
-_BUSY = f"a request was in flight at the fork; fork after the request has finished, {_SPAWN}"
+_BUSY = f"another thread was busy in a client at the fork; fork after its call returns, {_SPAWN}"
 _DISABLED = f"gRPC was running at the fork with GRPC_ENABLE_FORK_SUPPORT off; unset it, {_SPAWN}"
 _ASYNCIO = (
     "grpc.aio was running at the fork; close every AsyncClient and grpc.aio channel before "
@@ -58,6 +74,10 @@ _ASYNCIO = (
 
 _busy: dict[int, object] = {}
 """The threads that are in `no_fork`, each with a token for its current block."""
+_held_back: set[int] = set()
+"""The threads that wait for a fork. The next fork lets them go first."""
+_waiting: set[_Call] = set()
+"""The blocking calls whose threads are waiting inside gRPC."""
 _overdue: set[object] = set()
 """The blocks that outlasted the last fork's wait. Later forks do not wait for them again."""
 _forking: dict[None, _Fork] = {}
@@ -81,19 +101,36 @@ def unusable_reason(*, aio: bool) -> str:
 def no_fork(*, wait: bool = True) -> Iterator[None]:
     """Delays forks until the block exits. With `wait`, first waits for a fork in progress."""
     thread = threading.get_ident()
-    if thread in _busy:
+    fork = _forking.get(None)
+    if fork and fork.thread == thread:  # in a signal handler or another library's hook
+        with fork.connections_exposed():
+            yield
+    elif thread in _busy:
         yield
-        return
-    try:
-        _busy[thread] = token = object()
-        while wait and (fork := _forking.get(None)) and fork.thread != thread:
+    else:
+        try:
+            _busy[thread] = object()
+            if wait:
+                yield_to_fork()
+            yield
+        finally:
             _busy.pop(thread, None)
-            while _forking.get(None) is fork:
-                time.sleep(_POLL_S)
-            _busy[thread] = token
-        yield
-    finally:
-        _busy.pop(thread, None)
+
+
+def yield_to_fork() -> None:
+    """Waits for a fork in progress. In `no_fork`, call this only from outside gRPC."""
+    thread = threading.get_ident()
+    while (fork := _forking.get(None)) and fork.thread != thread and not fork.abandoned:
+        token = _busy.get(thread)
+        try:
+            _held_back.add(thread)
+            _busy.pop(thread, None)
+            if not _wait(fork.is_over, _STALLED_WAITS):
+                fork.abandon()
+        finally:
+            if token:
+                _busy[thread] = token
+            _held_back.discard(thread)
 
 
 def track_channel(channel: T) -> T:
@@ -104,6 +141,8 @@ def track_channel(channel: T) -> T:
         _aio_channels[id(channel)] = channel
     elif inner := _unwrapped(channel):
         _channels[id(channel)] = inner
+        if not isinstance(inner._channel, _Channel):
+            inner._channel = _Channel(inner._channel)
     return channel
 
 
@@ -134,12 +173,68 @@ def is_patched() -> bool:
 
 @cache
 def install_hooks() -> None:
-    """Registers the fork hooks.
+    """Registers the fork hooks."""
+    # Hooks run in reverse order before a fork. The hooks of these modules take locks, which other
+    # threads and signal handlers may need during the wait for calls.
+    import concurrent.futures.thread  # noqa: F401
+    import logging  # noqa: F401
 
-    Call this after importing `logging`, or its hook would hold its lock during the wait for calls.
-    """
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)
+        # Unlike a Python function, this has no first line at which a signal handler could raise.
+        after = partial(methodcaller("resume"), _hook)
+        os.register_at_fork(before=_before, after_in_parent=after, after_in_child=after)
+
+
+class _Channel:
+    """Wraps the core of a blocking channel, so that forks can pause its blocking calls."""
+
+    def __init__(self, core: Any) -> None:
+        self._core = core
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._core, name)
+
+    def segregated_call(self, *args: Any) -> _Call:
+        return _Call(self._core.segregated_call(*args))
+
+
+class _Call:
+    """Wraps a blocking call, whose thread a fork can bring out of gRPC without canceling it."""
+
+    def __init__(self, core: Any) -> None:
+        self._core = core
+        self._lock = threading.Lock()
+        self._wakeups = 0
+        self._events: list[Any] = []
+        self.thread = threading.get_ident()
+        self.started = time.monotonic()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._core, name)
+
+    def wake(self) -> None:
+        """Starts an empty batch of operations, which completes immediately."""
+        with self._lock:
+            self._wakeups += self._core.operate((), _WAKEUP)
+
+    def next_event(self) -> Any:
+        """Returns the next event. Consumes all wakeups, or grpcio would never free the call."""
+        self.thread = threading.get_ident()
+        with no_fork():
+            wakeups = 0
+            while wakeups or not self._events:
+                try:
+                    _waiting.add(self)
+                    event = self._core.next_event()
+                finally:
+                    _waiting.discard(self)
+                with self._lock:
+                    wakeups = self._wakeups = self._wakeups - (event.tag is _WAKEUP)
+                if event.tag is _WAKEUP:
+                    yield_to_fork()
+                else:
+                    self._events.append(event)
+        return self._events.pop(0)
 
 
 class _Fork:
@@ -150,16 +245,76 @@ class _Fork:
         self.problem = _BUSY
         """Why the child cannot use gRPC, or "" if it can."""
         self.aio_running = False
-        self.locks = ExitStack()
-        """Releases the locks of the streams."""
-        self.threads = ExitStack()
-        """Resumes the paused threads."""
+        self.abandoned = False
+        self._ending = False
+        self._woken: set[_Call] = set()
         self._requested: set[int] = set()
         self._paused: set[int] = set()
+        self._wanted_locks: list[Any] = []
+        self._held_locks: list[Any] = []
+        self._spares: SimpleQueue[None] | None = None
+        self._placeholders: dict[int, Placeholder] = {}
 
-    def prepare(self) -> None:
+    def begin(self) -> None:
+        """Waits for other forks and for the threads that they held back, and then prepares."""
+        while (current := _forking.get(None)) is not self:
+            if current is None:
+                _wait(lambda: _held_back <= {self.thread})
+                _forking.setdefault(None, self)
+            elif current.thread != self.thread:
+                time.sleep(_POLL_S)
+            elif current._ending:  # a signal handler has interrupted this thread's fork
+                current.end()
+            else:
+                break
+        current._prepare()
+
+    def end(self) -> None:
+        """Lets the parent continue."""
+        self._ending = True
+        self._each_placeholder(Placeholder.remove)
+        self.release()
+        if self._spares:
+            _stop_idle_threads(self._spares)
+        if _forking.get(None) is self:
+            del _forking[None]
+
+    def release(self) -> None:
+        """Releases the file descriptors and locks that both processes hold after the fork."""
+        self._each_placeholder(Placeholder.close)
+        self._held_locks.clear()
+        for lock in self._wanted_locks:
+            if lock._is_owned():
+                lock.release()
+
+    def is_over(self) -> bool:
+        """Returns whether other threads may use gRPC again."""
+        return self.abandoned or _forking.get(None) is not self
+
+    def abandon(self) -> None:
+        """Lets the other threads continue, because a signal handler may be waiting for them."""
+        self.abandoned = True
+        self._each_placeholder(Placeholder.remove)
+        with suppress(IndexError):
+            while True:
+                self._held_locks.pop()._release_save()
+
+    @contextmanager
+    def connections_exposed(self) -> Iterator[None]:
+        """Lets the forking thread send requests."""
+        self._each_placeholder(Placeholder.remove)
+        try:
+            yield
+        finally:
+            if not (self._ending or self.abandoned):
+                self._each_placeholder(Placeholder.insert)
+
+    def _prepare(self) -> None:
         """Brings gRPC to rest, and records whether that succeeded."""
-        if not _wait(lambda: self._blocks() <= _overdue):
+        self._woken.clear()
+        self._requested.clear()
+        self._requested.update(self._paused)
+        if not _wait(self._pause_calls):
             _overdue.update(self._blocks())
         _overdue.intersection_update(self._blocks())
         _wait_for_shutdown()
@@ -174,79 +329,191 @@ class _Fork:
             if in_use or _engine_running():
                 self.problem = _DISABLED
         elif in_use:
-            self._start_spare_threads()
+            if self.problem or self.aio_running:
+                self._start_spare_threads()
+            self._hide_connections()
 
     def _blocks(self) -> set[object]:
         return {token for thread, token in _busy.copy().items() if thread != self.thread}
 
+    def _pause_calls(self) -> bool:
+        """Wakes the threads that wait for slow responses. Returns whether no thread is busy."""
+        for call in _waiting - self._woken:
+            if call.thread != self.thread and time.monotonic() - call.started > _GRACE_S:
+                _run_without_signals(call.wake)
+                self._woken.add(call)
+        return self._blocks() <= _overdue
+
     def _pause_channels(self) -> bool:
         """Pauses the thread of each channel with active calls. Returns whether none is left."""
-        running = [
-            channel
-            for channel in _values(_channels)
-            if channel._call_state.managed_calls and id(channel) not in self._paused
-        ]
-        for channel in running:
-            self._pause(channel)
-        return not running
+        at_rest = True
+        for channel in _values(_channels):
+            if channel._call_state.managed_calls and id(channel) not in self._requested:
+                self._requested.add(id(channel))
+                _run_without_signals(partial(self._pause, channel))
+                at_rest = False
+        return at_rest and self._requested <= self._paused
 
     def _pause(self, channel: Any) -> None:
         """Blocks a channel's thread in the callback of a call that expires before it is sent."""
-        if id(channel) in self._requested:
-            return
-        resume = threading.Event()
-        self.threads.callback(resume.set)
-        key = id(channel)
+        thread, key, pid = threading.get_ident(), id(channel), os.getpid()
 
         def block(_future: object) -> None:
-            if threading.get_ident() == self.thread:  # the call had already finished
+            if threading.get_ident() == thread:  # the call had already finished
                 self._requested.discard(key)
-            else:
+            elif _forking.get(None) is self:
                 self._paused.add(key)
-                resume.wait()
+                yield_to_fork()
+                if pid != os.getpid():  # greenlets survive a fork
+                    threading.Event().wait()
 
-        self._requested.add(key)
-        with suppress(ValueError):  # the channel is being closed, which stops its thread
+        try:
             channel.unary_unary("/kvstore/Fork").future(b"", timeout=-1).add_done_callback(block)
+        except (ValueError, RuntimeError):  # the channel is being closed, or has no thread
+            self._requested.discard(key)
 
     def _hold_streams(self) -> bool:
         for lock in _values(_stream_locks):
-            if not _wait(partial(lock.acquire, False)):
-                return False
-            self.locks.callback(lock.release)
+            if not lock._is_owned():
+                self._wanted_locks.append(lock)
+                if not _wait(partial(_own, lock)):
+                    return False
+                self._held_locks.append(lock)
         return True
 
     def _start_spare_threads(self) -> None:
         """Protects the stacks of threads that remain inside gRPC, such as grpc.aio's poller.
 
         gRPC's handlers start threads in the child, and glibc gives them the stacks of the parent's
-        most recently started threads.
+        most recently started threads. gRPC aborts if it cannot start its own threads, so this
+        checks for as much headroom again, and otherwise leaves no spare thread.
         """
-        start, allocate = _thread.start_new_thread, _thread.allocate_lock
-        if is_patched():
-            original = sys.modules["gevent.monkey"].get_original
-            start, allocate = original("_thread", ("start_new_thread", "allocate_lock"))
-        with suppress(RuntimeError):  # the process has reached its thread limit
-            for _ in range(_SPARE_THREADS):
-                lock = allocate()
-                lock.acquire()
-                self.threads.callback(lock.release)
-                start(lock.acquire, ())
+        if self._spares:
+            return
+        spares = self._spares = SimpleQueue()
+        headroom: SimpleQueue[None] = SimpleQueue()
+        exiting: list[list[int]] = []
+        try:
+            _start_idle_threads(spares, exiting)
+            _start_idle_threads(headroom, exiting)
+            del exiting[:_SPARE_THREADS]
+        except RuntimeError:  # the process has reached its thread limit
+            _stop_idle_threads(spares)
+        finally:
+            _stop_idle_threads(headroom)
+        _wait(lambda: all(id_ and not os.path.exists(f"/proc/{id_[0]}") for id_ in exiting))
+
+    def _hide_connections(self) -> None:
+        with ignore_system_errors():  # there may be no /proc
+            for fd, inode in grpc_sockets():
+                self._placeholders.setdefault(inode, Placeholder(fd, inode))
+        self._each_placeholder(Placeholder.insert)
+
+    def _each_placeholder(self, action: Callable[[Placeholder], None]) -> None:
+        for placeholder in list(self._placeholders.values()):
+            with ignore_system_errors():
+                action(placeholder)
+
+
+class _Hook(threading.local):
+    """The hook that runs in both processes after this thread's fork."""
+
+    pid = os.getpid()
+
+    def resume(self) -> None:
+        """Resets a new child. During a prepared fork, `_around_fork` takes this method's place."""
+        if _Hook.pid != os.getpid():
+            _in_child()
+
+
+_hook = _Hook()
 
 
 def _before() -> None:
-    fork = _Fork()
-    while _forking.setdefault(None, fork).thread != fork.thread:
-        time.sleep(_POLL_S)
-    if _forking[None] is fork:  # or else a signal handler has interrupted this thread's fork
-        fork.prepare()
+    steps = _around_fork(sys._getframe().f_back, lambda: partial(next, steps, None))
+    next(steps, None)
 
 
-def _in_parent() -> None:
-    fork = _forking.get(None)
-    if fork and fork.thread == threading.get_ident():
-        with fork.threads, fork.locks:
-            del _forking[None]
+def _around_fork(
+    caller: FrameType | None, resumer: Callable[[], Callable[[], None]]
+) -> Generator[None, None, None]:
+    """Prepares a fork, yields for it, and cleans up, even if signal handlers raise meanwhile."""
+    fork: _Fork | None = None
+    outer, pid = _hook.resume, os.getpid()
+    errors: dict[int, BaseException] = {}
+    forked = False
+
+    def clean_up() -> None:
+        if pid != os.getpid():
+            _Hook.resume(_hook)
+        elif fork:
+            fork.end()
+        vars(_hook)["resume"] = outer
+        if error := errors.get(os.getpid()):
+            _raise_in(caller, error)
+
+    for attempts_left in reversed(range(_ATTEMPTS)):
+        try:
+            if not forked:
+                if attempts_left > _ATTEMPTS // 2:  # keep the others for the cleanup
+                    fork = fork or _Fork()
+                    fork.begin()
+                vars(_hook)["resume"] = resumer()
+                forked = True
+                yield
+            clean_up()
+            return
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            try:
+                errors.setdefault(os.getpid(), error)
+            except BaseException:  # a second signal had arrived together with the first
+                errors.setdefault(os.getpid(), error)
+
+
+def _raise_in(frame: FrameType | None, error: BaseException) -> None:
+    """Raises `error` when `os.fork` returns to `frame`. Python ignores exceptions from hooks."""
+
+    def trace(*_: object) -> None:
+        raise error  # this also turns tracing off
+
+    if frame is not None:
+        frame.f_trace, frame.f_trace_opcodes = trace, True
+        sys.settrace(lambda *_: None)
+
+
+def _run_without_signals(work: Callable[[], None]) -> None:
+    """Runs `work` in a new thread, because grpcio loses track of a call if a handler raises."""
+    try:
+        _thread.start_new_thread(work, ())
+    except RuntimeError:  # the process has reached its thread limit
+        work()
+
+
+def _own(lock: Any) -> bool:
+    return bool(lock._is_owned() or lock.acquire(False))
+
+
+def _start_idle_threads(stop: SimpleQueue[None], ids: list[list[int]]) -> None:
+    """Starts native threads. For each, adds a list to `ids` in which it stores its ID."""
+    start = _thread.start_new_thread
+    if is_patched():
+        start = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
+
+    def idle(id_: list[int]) -> None:
+        id_.append(_thread.get_native_id())
+        stop.get()
+
+    for _ in range(_SPARE_THREADS):
+        id_: list[int] = []
+        start(idle, (id_,))
+        ids.append(id_)
+
+
+def _stop_idle_threads(stop: SimpleQueue[None]) -> None:
+    for _ in range(_SPARE_THREADS):
+        stop.put(None)
 
 
 def _in_child() -> None:
@@ -256,17 +523,19 @@ def _in_child() -> None:
                 lock.release()
             else:
                 lock._at_fork_reinit()
-    for inherited in (_busy, _overdue, _started, _channels, _aio_channels, _stream_locks):
+    for threads in (_busy, _held_back, _waiting, _overdue):
+        threads.clear()
+    for inherited in (_started, _channels, _aio_channels, _stream_locks):
         inherited.clear()
-    fork = _forking.pop(None, None)
-    if fork is None:
-        return
-    fork.locks.close()
-    if fork.problem:
-        _unusable[False] = _unusable[True] = fork.problem
-    if fork.aio_running:
-        _unusable[True] = _ASYNCIO
-        _retain_aio()
+    if fork := _forking.get(None):
+        fork.release()
+        if fork.problem or fork.abandoned:
+            _unusable[False] = _unusable[True] = fork.problem or _BUSY
+        if fork.aio_running:
+            _unusable[True] = _ASYNCIO
+            _retain_aio()
+    _forking.clear()
+    _Hook.pid = os.getpid()
 
 
 def _retain_aio() -> None:
@@ -309,9 +578,9 @@ def _aio_running() -> bool:
 
 def _engine_running() -> bool:
     """Returns whether gRPC has threads, which outlive its last channel. Needs Linux."""
-    with suppress(OSError):
+    with ignore_system_errors():
         for thread in os.listdir("/proc/self/task"):
-            with suppress(OSError), open(f"/proc/self/task/{thread}/comm", "rb") as name:
+            with ignore_system_errors(), open(f"/proc/self/task/{thread}/comm", "rb") as name:
                 if name.read() == b"event_engine\n":
                     return True
     return False
@@ -329,9 +598,9 @@ def _values(objects: weakref.WeakValueDictionary[int, Any]) -> list[Any]:
     return [each for ref in objects.valuerefs() if (each := ref()) is not None]
 
 
-def _wait(condition: Callable[[], bool]) -> bool:
-    """Polls for about `FORK_WAIT_S`, not counting time for which the process is suspended."""
-    left_s = FORK_WAIT_S
+def _wait(condition: Callable[[], bool], times: int = 1) -> bool:
+    """Polls for `times` `FORK_WAIT_S`, not counting time for which the process is suspended."""
+    left_s = times * FORK_WAIT_S
     while not condition():
         if left_s <= 0:
             return False

@@ -19,7 +19,7 @@ from typing import Any, Self
 
 import grpc
 
-from kvstore.client.forks import no_fork, track_stream
+from kvstore.client.forks import no_fork, track_stream, yield_to_fork
 from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.limits import READY_TIMEOUT_S
@@ -30,6 +30,8 @@ from kvstore.client.threads import StreamClosedError
 __all__ = ("AsyncServiceChannel", "ServiceChannel")
 
 _CONNECTING = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
+_FORK_CHECK_S = 0.1
+"""The longest time for which the wait for a connection delays a fork."""
 
 
 class _ServiceChannel:
@@ -121,8 +123,10 @@ class _ServiceChannel:
         """Calls `start`, unless the channel is still connecting after `limit_s` seconds."""
         core, until = _core(channel), time.time() + limit_s
         while (state := _state(core, connect=True)) in [each.value[0] for each in _CONNECTING]:
-            if not core.watch_connectivity_state(state, until).success:
+            if time.time() >= until:
                 raise _not_connected(limit_s)
+            core.watch_connectivity_state(state, min(until, time.time() + _FORK_CHECK_S))
+            yield_to_fork()
         return start()
 
     def _ended(self, instance: Instance, call: Any) -> None:

@@ -1,0 +1,116 @@
+"""Keeps a forked child away from the parent's gRPC connections. Needs Linux.
+
+gRPC's fork handler runs pending work in the child before it closes the inherited sockets. A read
+there takes bytes out of the parent's stream, and a write sends bytes twice. During a fork, gRPC's
+file descriptors therefore refer to placeholders that are neither readable nor writable.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+import re
+import select
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+__all__ = ("Placeholder", "grpc_sockets", "ignore_system_errors")
+
+# The epoll masks with which gRPC registers its wakeup descriptor and its sockets.
+_WAKEUP_EVENTS = "80000019"
+_SOCKET_EVENTS = "8000001d"
+_EPOLL_ENTRY = r"tfd: +(\d+) events: +(\w+) .* ino:(\w+)"
+
+
+@contextmanager
+def ignore_system_errors() -> Iterator[None]:
+    """Suppresses failed system calls, but not the TimeoutError of a signal handler."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is None:
+            raise
+
+
+def grpc_sockets() -> Iterator[tuple[int, int]]:
+    """Yields the file descriptor and the inode of each socket that gRPC polls."""
+    for name in os.listdir("/proc/self/fd"):
+        entries = _epoll_entries(name)
+        if [events for _, events, _ in entries if events != _SOCKET_EVENTS] == [_WAKEUP_EVENTS]:
+            for fd, events, inode in entries:
+                if events == _SOCKET_EVENTS:
+                    yield int(fd), int(inode, 16)
+
+
+def _epoll_entries(fd: str) -> list[tuple[str, str, str]]:
+    with suppress(FileNotFoundError):
+        if os.readlink(f"/proc/self/fd/{fd}") == "anon_inode:[eventpoll]":
+            with open(f"/proc/self/fdinfo/{fd}", "rb") as info:
+                return re.findall(_EPOLL_ENTRY, info.read().decode())
+    return []
+
+
+class Placeholder:
+    """A stand-in for one connection. Each method can be interrupted and called again."""
+
+    def __init__(self, fd: int, inode: int) -> None:
+        self._fd = fd
+        self._inode = inode
+        self._real: _socket.socket | None = None
+        self._pair: tuple[_socket.socket, ...] = ()
+
+    def insert(self) -> None:
+        """Replaces the socket, unless it is not a connection or gRPC has closed it."""
+        if self._real is None and _inode_of(self._fd) == self._inode:
+            # Without SOCK_NONBLOCK, the constructor may change the mode of the shared socket.
+            kind = _socket.SOCK_STREAM | _socket.SOCK_NONBLOCK
+            self._real = _socket.socket(-1, kind, 0, os.dup(self._fd))
+        real = self._real
+        if (
+            real is None
+            or _inode_of(real.fileno()) != self._inode
+            or real.getsockopt(_socket.SOL_SOCKET, _socket.SO_TYPE) != _socket.SOCK_STREAM
+            or real.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN)
+        ):
+            return
+        self._pair = self._pair or _socket.socketpair()
+        idle = self._pair[0]
+        idle.setblocking(False)
+        idle.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF, 1)
+        with suppress(BlockingIOError):
+            while True:
+                idle.send(bytes(4096))
+        if _inode_of(self._fd) == self._inode:
+            os.dup2(idle.fileno(), self._fd, inheritable=False)
+
+    def remove(self) -> None:
+        """Puts the socket back, unless gRPC has closed it."""
+        real = self._real
+        if real is None or not self._pair or real.fileno() < 0:
+            return
+        if _inode_of(self._pair[0].fileno()) == _inode_of(self._fd):
+            os.dup2(real.fileno(), self._fd, inheritable=False)
+        # gRPC's polling is edge-triggered, and it may have spent an event on the placeholder.
+        # Setting these options to their current values makes the kernel report the socket again.
+        if real.getsockopt(_socket.SOL_SOCKET, _socket.SO_DOMAIN) == _socket.AF_UNIX:
+            size = real.getsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF)
+            real.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF, size // 2)  # Linux doubles it
+        elif real.getsockopt(_socket.SOL_SOCKET, _socket.SO_PROTOCOL) == _socket.IPPROTO_TCP:
+            option = _socket.IPPROTO_TCP, _socket.TCP_NOTSENT_LOWAT
+            real.setsockopt(*option, real.getsockopt(*option))
+        # If the send buffer is full, the kernel only reports free space after a poll.
+        poller = select.poll()
+        poller.register(real)
+        poller.poll(0)
+
+    def close(self) -> None:
+        """Closes this object's own file descriptors."""
+        for each in (self._real, *self._pair):
+            if each is not None:
+                each.close()
+
+
+def _inode_of(fd: int) -> int | None:
+    with ignore_system_errors():
+        return os.fstat(fd).st_ino
+    return None
