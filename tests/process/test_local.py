@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import free_range
 from tests.support.rpc import Rpc
-from tests.support.terminals import free_base_port
 from tests.support.time_limits import until
 from tests.support.tools import require
 
@@ -89,7 +89,7 @@ def alive(pid: int) -> bool:
 
 
 def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
-    with local(tmp_path, f"--base-port={free_base_port()}") as running:
+    with local(tmp_path, f"--base-port={free_range(24)}") as running:
         assert len(running.endpoints) == 3
         assert any("3 members are ready" in line for line in running.lines)
         pids = running.members()
@@ -121,7 +121,7 @@ def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
 
 
 def test_port_conflicts_are_reported(tmp_path: Path) -> None:
-    base = free_base_port()
+    base = free_range(24)
     with socket.create_server(("127.0.0.1", base + 1)):
         process = start(tmp_path / "a", f"--base-port={base}")
         output, _ = process.communicate(timeout=20)
@@ -149,7 +149,7 @@ def test_port_conflicts_are_reported(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_before_it_is_ready(tmp_path: Path) -> None:
-    base = free_base_port()
+    base = free_range(24)
     for wait_s in (0.0, 0.3, 0.6):
         process = start(tmp_path, f"--base-port={base}")
         until(lambda it=process: it.poll() is not None or children(it.pid), "a member starts")
@@ -164,7 +164,7 @@ def test_ctrl_c_before_it_is_ready(tmp_path: Path) -> None:
 
 @pytest.mark.fresh  # as a user would start it
 def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
-    with local(tmp_path, "--tls", "--nodes=1", f"--base-port={free_base_port()}") as running:
+    with local(tmp_path, "--tls", "--nodes=1", f"--base-port={free_range(24)}") as running:
         (put,) = (line for line in running.lines if line.endswith(" put greeting hello"))
         (curl,) = (line for line in running.lines if line.startswith("  curl "))
         words = shlex.split(put)
@@ -175,7 +175,7 @@ def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
 
 
 def test_services_get_identities(tmp_path: Path) -> None:
-    with local(tmp_path / "data", "--nodes=1", f"--base-port={free_base_port()}") as running:
+    with local(tmp_path / "data", "--nodes=1", f"--base-port={free_range(24)}") as running:
         command = [sys.executable, "-m", "kvstore.cli.main", "mesh", "identity", "order", "--once"]
         where = [str(tmp_path / "identity"), f"--endpoints={running.endpoints[0]}"]
         done = subprocess.run([*command, *where], cwd=ROOT, capture_output=True, text=True)

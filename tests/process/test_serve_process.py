@@ -21,10 +21,9 @@ import pytest
 
 from kvstore.client import Client, KvError
 from kvstore.pb import rpc_pb2
-from tests.support.ports import free_ports
+from tests.support.ports import free_ports, free_range
 from tests.support.rpc import Rpc
 from tests.support.servers import READY, make_cluster
-from tests.support.terminals import free_base_port
 from tests.support.time_limits import until, within_s
 
 pytestmark = pytest.mark.process
@@ -161,7 +160,7 @@ def test_startup_errors_have_exit_codes_and_messages(tmp_path: Path) -> None:
 
 
 def test_local_cluster_starts_and_stops_cleanly(tmp_path: Path) -> None:
-    base = free_base_port()
+    base = free_range(24)
     process = kvstore("local", "--nodes=3", f"--data={tmp_path}", f"--base-port={base}", "--once")
     output, _ = process.communicate(timeout=within_s(40))
     assert process.returncode == 0, output

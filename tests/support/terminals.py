@@ -21,15 +21,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.local_ports import choose_layout, port_free
+from kvstore.server.local_ports import choose_layout
 from tests.support import preloaded
 from tests.support.builds import on_path
 from tests.support.pages import Command, OutputMatcher
-from tests.support.ports import free_ports
+from tests.support.ports import free_ports, free_range
 from tests.support.time_limits import until, within_s
 from tests.support.traffic import watchers
 
-__all__ = ("BackgroundCommand", "Screen", "Terminals", "free_base_port")
+__all__ = ("BackgroundCommand", "Screen", "Terminals")
 
 WAIT_S = 30.0
 """Timeout for any step; generous because the host may be busy."""
@@ -48,7 +48,7 @@ class Terminals:
     def __init__(self, directory: Path, sources: Path | None = None, program: str = "") -> None:
         """`sources` replaces this checkout's packages, and `program` its `kvstore` command."""
         self.directory = directory
-        self.members = choose_layout(directory, 3, free_base_port()).members
+        self.members = choose_layout(directory, 3, free_range(24)).members
         defaults = choose_layout(directory, len(self.members), None, lambda _: True).members
         self._ports = {
             str(there): str(map_ports)
@@ -202,14 +202,6 @@ def _end(begun: Sequence[BackgroundCommand]) -> None:
         running.process.send_signal(signal.SIGINT)
     for running in begun:
         running.wait()
-
-
-def free_base_port() -> int:
-    """Returns a `--base-port` for three members, whose ports are ten apart."""
-    while True:
-        first, *_, last = free_ports(6)
-        if last - first == 20 and all(map(port_free, range(first, last + 4))):
-            return first
 
 
 def _tools(command: Command) -> set[str]:
