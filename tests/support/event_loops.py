@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import socket
 import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import wraps
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
@@ -166,6 +168,12 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         if "PollerCompletionQueue" in repr(callback):
             self.foreign_work = "grpcio"
         super().add_reader(fd, callback, *args)
+
+    def _make_socket_transport(self, sock: socket.socket, *args: Any, **kwargs: Any) -> Any:
+        """Disables Nagle's algorithm, which would hold data back until a real timer fires."""
+        with suppress(OSError):  # not a TCP socket
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return super()._make_socket_transport(sock, *args, **kwargs)
 
     async def _make_subprocess_transport(self, *_: Any, **__: Any) -> NoReturn:
         raise AssertionError(_needs_real_time("a process"))

@@ -161,18 +161,15 @@ async def put(node: Node, key: bytes, value: bytes = b"v", lease: int = 0) -> in
     return int(result.revision)
 
 
-def forget_log(node: Node) -> None:
-    """Compacts the log, so that a member that lacks an applied entry needs a snapshot."""
-    raft = node.runtime.core.raft
-    raft.compact_log(raft.applied_index)
-
-
 async def forget_logs(leader: Node, *followers: Node) -> None:
-    """Compacts the logs of all these members, so that the outcome does not depend on who leads."""
-    applied = leader.runtime.core.applier.applied_index
-    for node in (leader, *followers):
-        await until_async(lambda node=node: node.runtime.core.raft.applied_index >= applied)
-        forget_log(node)
+    """Compacts these members' logs, so that a member that lacks a committed entry needs a snapshot.
+
+    A write can return before the leader has applied it.
+    """
+    committed = leader.runtime.core.raft.commit_index
+    for raft in (node.runtime.core.raft for node in (leader, *followers)):
+        await until_async(lambda raft=raft: raft.applied_index >= committed)
+        raft.compact_log(raft.applied_index)
 
 
 async def get(node: Node, key: bytes, **fields: Any) -> Any:

@@ -19,7 +19,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running
+from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 
 
 async def save(node: Node, directory: Path) -> tuple[set[bytes], list[str]]:
@@ -156,7 +156,7 @@ async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
         await put(leader, b"k")
         if cause == "snapshot":
             await leader.member_add(["http://b:2380"], True)
-            forget_log(leader)
+            await forget_logs(leader)
             node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         async with blocked(node.runtime.opened.files, "open_store") as reached:
             if cause != "snapshot":

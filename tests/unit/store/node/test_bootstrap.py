@@ -30,7 +30,7 @@ from raft.types import HardState
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put, running
+from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
 
 
 async def startup_error(nodes: Nodes, name: str, *names: str, **settings: object) -> str:
@@ -530,15 +530,17 @@ async def test_crash_during_snapshot_install_loses_nothing(
         await behind.stop()
         for number in range(100):
             await put(leader, b"k%d" % number)
-        forget_log(leader)
+        await forget_logs(leader)
         name = behind.config.name
-        # Crash after the WAL has been reset to the snapshot.
+        # Crash after the WAL has been reset to the snapshot, which must not arrive during startup.
+        nodes.network.isolate(behind.member_id)
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
 
         def crash(*_: object) -> None:
             raise OSError(5, "the process is killed here")
 
         back.runtime.opened.files.take_next_store = crash  # type: ignore[method-assign,assignment]
+        nodes.network.cuts.clear()
         assert (await asyncio.wait_for(back.wait_stopped(), 5)).fatal
         await back.stop()
         again = await nodes.start(name, nodes.urls("a", "b", "c"))

@@ -16,7 +16,7 @@ from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot, store_path
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put, running
+from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -163,7 +163,7 @@ async def test_failed_snapshot_installation_preserves_existing_data(
         name = behind.config.name
         await behind.stop()
         await put(leader, b"k")
-        forget_log(leader)
+        await forget_logs(leader)
 
         def damage(point: str) -> None:
             if point == "install.before":

@@ -15,7 +15,7 @@ from kvstore.store.peers.wire import MessageFrames, Purpose
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, crash, forget_log, get, put
+from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put
 from tests.unit.store.node.test_peer_history import has_published
 
 
@@ -66,7 +66,7 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
         for name, replaced in ("db", "ec"):
             await replace(old, name, replaced)
         await put(await old.leader(), b"old")
-        forget_log(await old.leader())
+        await forget_logs(await old.leader())
 
         survivor = await new.start("a", old.urls(*"abc"), force_new_cluster=True)
         assert len(survivor.machine.members) == 1
@@ -102,7 +102,7 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
         for name, replaced in ("eb", "fc"):
             await replace(nodes, name, replaced)
         await put(await nodes.leader(), b"k")
-        forget_log(await nodes.leader())
+        await forget_logs(await nodes.leader())
         lagging = await nodes.start("a", nodes.urls(*"abcd"))
         await nodes.leader_of_all()
         assert (await get(lagging, b"k")).count == 1

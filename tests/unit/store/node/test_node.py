@@ -30,7 +30,6 @@ from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
 from tests.unit.store.node.nodes import (
     Nodes,
-    forget_log,
     forget_logs,
     get,
     grant,
@@ -387,7 +386,7 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
         await behind.stop()
         for number in range(200):
             await put(leader, b"k%d" % number)
-        forget_log(leader)
+        await forget_logs(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
         snapshots = back.runtime.snapshots

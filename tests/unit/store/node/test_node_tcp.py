@@ -13,7 +13,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import Peers, TcpNetwork
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import forget_log, get, grant, keep_alive, put, running
+from tests.unit.store.node.nodes import forget_logs, get, grant, keep_alive, put, running
 
 
 @on_loop
@@ -47,7 +47,7 @@ async def test_a_snapshot_over_tcp(tmp_path: Path) -> None:
         await behind.stop()
         for number in range(200):
             await put(leader, b"k%d" % number, bytes(5000))
-        forget_log(leader)
+        await forget_logs(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
         assert (await get(back, b"k199")).count == 1

@@ -18,7 +18,7 @@ from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import forget_log, forget_logs, put, running
+from tests.unit.store.node.nodes import forget_logs, put, running
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
@@ -86,7 +86,7 @@ async def test_snapshot_for_a_follower_is_verified_once(
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
         await put(leader, b"k")
-        forget_log(leader)
+        await forget_logs(leader)
         snapshots = leader.runtime.snapshots
 
         async def has_two() -> bool:
@@ -156,7 +156,7 @@ async def test_new_cluster_does_not_send_a_snapshot_its_first_member_never_insta
         await behind.stop()
         for number in range(100):
             await put(leader, b"k%d" % number)
-        forget_log(leader)
+        await forget_logs(leader)
         faults.install(end)
         try:
             behind = await nodes.start(name, nodes.urls("a", "b", "c"))
@@ -183,7 +183,7 @@ async def test_corrupt_snapshot_does_not_block_a_follower(tmp_path: Path) -> Non
         await put(leader, b"k")
         damaged = (await leader.runtime.snapshots.make()).path
         damaged.write_bytes(damaged.read_bytes()[:-1])
-        forget_log(leader)
+        await forget_logs(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
 
