@@ -29,7 +29,7 @@ from tests.support.gateways import gateway_metadata
 from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 SETTINGS = """
 apiVersion: v1

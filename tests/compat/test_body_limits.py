@@ -18,7 +18,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from tests.support.checking_gateway import Site, custom, route
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 EVERYTHING = {"uri": {"prefix": "/"}}
 CHECK_S = 0.1

@@ -17,7 +17,7 @@ from tests.compat.test_etcdctl import ALL_SCRIPTS, Difference, recorded, run_scr
 from tests.support import preloaded
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(240)]
 
 TOO_LARGE = (
     "Error: rpc error: code = ResourceExhausted desc ="

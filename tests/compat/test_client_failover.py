@@ -21,7 +21,12 @@ from tests.support.time_limits import until
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(240),
+]
 
 NAME = "payment.default.svc.kv.local"
 

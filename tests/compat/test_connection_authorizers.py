@@ -24,7 +24,7 @@ from tests.support.sample_mesh import IN_MESH, services
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 HERE = "127.0.0.1"
 NAMES = ("tcp-feed", "tcp-exempt", "mysql", "tcp-server-first")

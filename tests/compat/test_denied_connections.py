@@ -17,7 +17,12 @@ from tests.support.ports import free_ports
 from tests.support.servers import Cluster
 from tests.support.time_limits import until
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 PAYMENT = """

@@ -35,7 +35,7 @@ from tests.support.sample_mesh import IN_MESH, services
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 DOCUMENTS = (Path(__file__).parent / "envoy_documents.yaml").read_text()
 BACKEND_VERSIONS = {"a": "v1", "b": "v1", "c": "v2"}

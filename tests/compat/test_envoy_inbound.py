@@ -29,7 +29,7 @@ from tests.support.sample_mesh import services
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 STREAMS = 30
 PART = b"x" * 50_000

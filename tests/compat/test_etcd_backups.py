@@ -48,7 +48,7 @@ from tests.unit.store.statemachine.etcd import Etcd, etcdctl, running_etcd
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.traffic import LEASES, Traffic
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 
 class EtcdBinaries(NamedTuple):

@@ -27,7 +27,7 @@ HERE = Path(__file__).resolve().parent
 SCRIPTS = sorted(p for p in (HERE / "scripts").glob("*.sh") if p.name != "lib.sh")
 ALL_SCRIPTS = SCRIPTS + sorted((HERE / "cli_scripts").glob("*.sh"))
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(240)]
 
 
 @dataclass(frozen=True)

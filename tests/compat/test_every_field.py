@@ -30,7 +30,7 @@ from tests.support.grpc_apps import ProxylessClient
 from tests.support.ports import free_ports
 from tests.support.sample_mesh import SHOP, instance, services
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 HOSTS = (
     *("requests", "external", "secretive", "careless", "static.example.com", "chosen.example.com"),

@@ -35,7 +35,7 @@ from tests.support.sample_mesh import services
 from tests.support.time_limits import until
 from tests.support.web_backends import http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.gateway_api import GatewayFixture, gateway, path, route, rule
 from tests.support.time_limits import until
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 

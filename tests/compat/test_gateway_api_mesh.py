@@ -26,7 +26,7 @@ from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(120)]
 
 VERSIONS = ("v1", "v2")
 

@@ -28,7 +28,7 @@ from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
 from tests.support.time_limits import until
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 

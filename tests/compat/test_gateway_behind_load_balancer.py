@@ -14,7 +14,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from tests.support.gateways import Gateway
 from tests.support.web_backends import EchoBackend
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 DOCUMENTS = """
 apiVersion: networking.istio.io/v1

@@ -24,7 +24,12 @@ from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(120),
+]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 Resource = dict[str, Any]

@@ -26,7 +26,7 @@ from tests.support.policies.model import Outcome
 from tests.support.policies.testbed import Testbed
 from tests.support.policies.transitions import run_transitions
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 REQUESTS = 60
 """The number of requests per configuration."""

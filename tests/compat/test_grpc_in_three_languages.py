@@ -21,7 +21,12 @@ from tests.support.third_party import SOURCES, build, cached_build, cached_go_bu
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(900),
+]
 
 VERSIONS = {"a": "v1", "b": "v2"}
 CANARY = """

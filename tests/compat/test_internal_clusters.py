@@ -38,7 +38,7 @@ from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
 from tests.support.web_backends import EchoBackend, http_request
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 HERE = "127.0.0.1"
 SERVICES = (*INTERNAL_CLUSTERS, "keystore", "payment")

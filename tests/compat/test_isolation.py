@@ -25,7 +25,12 @@ from tests.support.agents import Agent, is_alive
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 GUEST = "64001:64001"

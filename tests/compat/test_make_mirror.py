@@ -14,7 +14,7 @@ from tests.support.servers import KVSTORE, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(400)]
 
 
 def contents(rpc: Rpc) -> dict[bytes, bytes]:

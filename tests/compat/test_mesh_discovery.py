@@ -25,7 +25,7 @@ from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.process]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.process]
 
 SERVICES = 100
 """The number of additional services that no client uses."""

@@ -26,7 +26,7 @@ from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.process]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.process]
 
 EXAMPLES = ROOT / "examples" / "on-change"
 NGINX = """

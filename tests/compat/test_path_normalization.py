@@ -28,7 +28,7 @@ from tests.support.ports import free_ports
 from tests.support.streams import EchoCalls
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 MODES = ("DEFAULT", "NONE", "BASE", "MERGE_SLASHES", "DECODE_AND_MERGE_SLASHES")
 ODD = "/projects/a%2Fb//c%5Cd?next=%2F//x"

@@ -25,7 +25,7 @@ from tests.support.sample_mesh import IN_MESH, services
 from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 PORTS = {"main": 7000, "postgres": 7001, "mail": 25}
 POSTGRES = bytes.fromhex("0000000804d2162f")

@@ -22,7 +22,7 @@ from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 from tests.unit.frontends.grpc import client as bare
 
-pytestmark = [pytest.mark.compat, pytest.mark.process]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.process]
 
 EXAMPLES = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}
 RELOAD = {"haproxy": signal.SIGUSR2, "nginx": signal.SIGHUP}

@@ -22,7 +22,7 @@ from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 DOCUMENTS = """
 apiVersion: networking.istio.io/v1

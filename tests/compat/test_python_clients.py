@@ -22,7 +22,7 @@ CLIENTS = {
     "etcd3gw": ("etcd3gw==2.8.0",),
 }
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from tests.support.third_party import (
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.compat, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

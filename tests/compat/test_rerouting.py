@@ -26,7 +26,7 @@ from tests.support.checking_gateway import (
     status,
 )
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,12 @@ from tests.support.servers import Cluster
 from tests.support.time_limits import until
 from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+]
 NAMES = ("payment", "order", "cart")
 ONLY_ORDER = {
     "apiVersion": "security.istio.io/v1",

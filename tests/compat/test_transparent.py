@@ -40,7 +40,12 @@ from tests.support.time_limits import until, until_async, within_s
 from tests.support.tools import require
 from tests.support.web_backends import EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 ALL = Selection(health=Health.ALL)

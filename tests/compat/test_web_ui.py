@@ -27,7 +27,7 @@ from tests.support.tools import require
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import get, put
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 MARKUP = "<img src=x onerror=alert(1)> & <b>بطيء</b> 太慢 🐌"
 """User input that must be rendered as text."""

@@ -19,7 +19,12 @@ from tests.support.ports import free_ports
 from tests.support.time_limits import until
 from tests.support.web_backends import EchoBackend, http_request
 
-pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.compat,
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 HOST = """

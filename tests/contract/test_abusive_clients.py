@@ -32,7 +32,7 @@ from tests.support.servers import Server
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import request_headers
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(300)]
 
 MIB = 1024 * 1024
 PATHS = ("/", "/v3/kv/txn", "/v3/watch", "/api/v1/login", "/v1/txn", "/eureka/apps/a")

@@ -24,7 +24,7 @@ from kvstore.testing import TemporaryCluster
 from tests.support.ports import free_ports
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 SECRET = "hunter2-never-logged"
 ENCODED = base64.b64encode(SECRET.encode()).decode()

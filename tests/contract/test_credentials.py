@@ -51,7 +51,7 @@ from tests.support.certificates import CertificateAuthority
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 WITH_LOGINS = [each for each in DRIVERS if each.logins]
 each_login_driver = each_driver(WITH_LOGINS, slow=set(DRIVERS) - set(ONE_PER_API))

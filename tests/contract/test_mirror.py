@@ -15,7 +15,7 @@ from tests.support.builds import ROOT
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 @pytest.fixture(scope="module")

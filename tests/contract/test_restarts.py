@@ -35,7 +35,7 @@ from tests.support.traffic import leader_of
 from tests.support.writers import ELECTION_S
 from tests.unit.extensions.eureka.eureka import record
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(1200)]
 
 TTL_S = 20
 

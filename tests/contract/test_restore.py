@@ -24,7 +24,7 @@ from tests.support.api_data import ApiMember, Backup, api_member
 from tests.support.time_limits import until, within_s
 from tests.support.zookeeper_apps import kazoo
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 NO_ADMIN = [make_acl("world", "anyone", read=True, write=True, create=True, delete=True)]
 ALSO_LOCAL = [*OPEN_ACL_UNSAFE, make_acl("ip", "127.0.0.1", read=True)]

@@ -44,6 +44,7 @@ def check_campaign(stats: CampaignStats) -> None:
     )
 
 
+@pytest.mark.integration
 @every_target
 def test_short_campaign(target: Target) -> None:
     check_campaign(campaign(target, SMOKE_INPUTS, seed=SEED))

@@ -457,6 +457,7 @@ def wide(levels_left: int, width: int, numbers: Iterator[int]) -> rpc_pb2.TxnReq
     return request
 
 
+@pytest.mark.integration
 def test_large_transaction_yields_to_the_event_loop() -> None:
     request = wide(2, 20, iter(range(10**6)))
     payload = request.SerializeToString()

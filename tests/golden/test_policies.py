@@ -16,6 +16,9 @@ from kvstore.extensions.mesh.proxies import Proxy, RejectedResource, ResourceSta
 from tests.golden.runner import check
 from tests.support.member_thread import MemberThread, member_thread
 
+pytestmark = pytest.mark.integration
+
+
 HERE = Path(__file__).parent / "policies"
 FILES = sorted(HERE.glob("*.txt"))
 TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")

@@ -123,6 +123,7 @@ def some_order(model: wgl.Model[Any], items: list[wgl.Item]) -> bool:
     return explained(model.initial(), items)
 
 
+@pytest.mark.integration
 @settings(
     max_examples=200,
     derandomize=True,

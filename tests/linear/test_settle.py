@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.linear import generate, model, revision_check
 from tests.linear.generate import Profile
 from tests.linear.history import (
@@ -164,6 +166,7 @@ def test_unrequested_revision_remains_a_gap() -> None:
     assert not revision_check.check(settled).legal
 
 
+@pytest.mark.integration
 def test_resolved_random_histories_reproduce_the_event_log() -> None:
     for seed in range(60):
         profile = Profile(unknown=300, expiring=50)

@@ -26,7 +26,7 @@ from tests.support.ports import free_ports
 from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 ALL = Selection(health=Health.ALL)
 Run = Callable[..., Agent]

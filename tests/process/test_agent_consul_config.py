@@ -17,7 +17,7 @@ from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 WEB = r"""
 // A service with most fields.

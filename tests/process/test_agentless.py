@@ -18,7 +18,7 @@ from kvstore.registry.health_checker import responsible
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 ALL = Selection(health=Health.ALL)
 TTL_S = round(within_s(9))

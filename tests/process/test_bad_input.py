@@ -34,7 +34,7 @@ from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range, op_txn
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 BYSTANDER_P99_S = within_s(0.5)
 TIMEOUT_S = within_s(5)

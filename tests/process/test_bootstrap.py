@@ -18,7 +18,7 @@ from tests.support.servers import STABLE_LEADER, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(180)]
 
 
 def http_get(server: Server, page: str) -> tuple[int, str]:

@@ -24,7 +24,11 @@ from tests.support.traffic import Writers, leader_of, settled_hashes
 
 MISSED = int(os.environ.get("KVSTORE_MISSED_WRITES", "2000"))
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + MISSED // 500)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.process,
+    pytest.mark.timeout(120 + MISSED // 500),
+]
 
 
 async def put_many(endpoint: str, count: int, *, in_flight: int = 128) -> None:

@@ -19,7 +19,7 @@ from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import watchers
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 COMMAND = (sys.executable, "-m", "kvstore.cli.main")
 

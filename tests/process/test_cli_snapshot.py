@@ -19,7 +19,7 @@ from tests.support.servers import KVSTORE, STABLE_LEADER, Cluster, Server, make_
 from tests.support.time_limits import until
 from tests.unit.extensions.backups.kit import write_keys
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ from tests.support.event_loops import in_real_time
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 with_grpcio = in_real_time("the server is a process, and the client uses grpcio")

@@ -25,7 +25,7 @@ from tests.support.servers import STABLE_LEADER
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(3, *STABLE_LEADER)
 
 

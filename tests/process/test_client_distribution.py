@@ -22,7 +22,7 @@ from kvstore.testing import TemporaryCluster
 from tests.process.client_cluster import Cluster
 from tests.support.builds import ROOT
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 PROJECT = ROOT / "packaging" / "client"
 APP = Path(__file__).with_name("client_app.py")

@@ -10,7 +10,7 @@ from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT
 from tests.support.examples import run_examples
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 

@@ -17,7 +17,7 @@ from tests.process.exit_child import SCENARIOS
 from tests.support.builds import ROOT
 from tests.support.time_limits import QUIET
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 AT_NIGHT = bool(os.environ.get(QUIET))

@@ -16,7 +16,7 @@ import pytest
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT, environment
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 

@@ -12,7 +12,7 @@ from kvstore.client import Client, LeaseExistsError, LeaseNotFoundError, Precond
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 # The server's minimum at the fixture's election timeout.

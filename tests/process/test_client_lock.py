@@ -21,7 +21,7 @@ from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 

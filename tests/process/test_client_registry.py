@@ -30,7 +30,7 @@ from tests.support.builds import ROOT, environment
 from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until, until_async, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(3)
 
 

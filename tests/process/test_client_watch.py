@@ -26,7 +26,7 @@ from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.ports import free_ports
 from tests.support.time_limits import failure, until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 

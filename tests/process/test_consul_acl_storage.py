@@ -12,7 +12,7 @@ from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import settled_hashes
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 POLICY = {"Name": "app", "Rules": 'key "a" { policy = "write" }'}
 

@@ -24,7 +24,7 @@ from tests.support.time_limits import until
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 DISK_MIB = 400
 KEEP_FREE_MIB = 256

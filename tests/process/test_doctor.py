@@ -32,7 +32,7 @@ from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 def run(endpoints: str, *flags: str) -> Any:

@@ -32,7 +32,7 @@ from tests.support.time_limits import until
 from tests.support.tools import require
 from tests.support.web_servers import WebServer
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(300)]
 
 EXAMPLES = ROOT / "examples"
 DEMOS = sorted(EXAMPLES.glob("*/run"))

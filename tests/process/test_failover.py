@@ -19,7 +19,7 @@ WRITES = 30
 """Minimum writes between two kills, so that there is data to lose."""
 MEDIAN_S, WORST_S = within_s(1.0), within_s(4.0)
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 12 * KILLS)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120 + 12 * KILLS)]
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(KILLS, marks=pytest.mark.nightly)])

@@ -34,7 +34,7 @@ from tests.support.power_loss import (
     tear_log,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(300)]
 
 BETWEEN_MEMBERS = (
     "install.",

@@ -24,7 +24,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.time_limits import until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(180)]
 
 MIB = 1 << 20
 

@@ -22,7 +22,7 @@ from tests.support.servers import KVSTORE, Server
 from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.client import op_put
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 

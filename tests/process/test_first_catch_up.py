@@ -22,7 +22,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 def http_ok(port: int, path: str, body: bytes | None = None, timeout_s: float = 2) -> bool:

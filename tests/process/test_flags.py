@@ -19,7 +19,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import STABLE_LEADER, make_cluster
 from tests.support.time_limits import until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 MiB = 1024**2
 

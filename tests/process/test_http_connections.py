@@ -30,7 +30,7 @@ from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 OK = b"HTTP/1.1 200 OK\r\n"
 

@@ -25,7 +25,12 @@ from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = [pytest.mark.process, pytest.mark.patches, pytest.mark.timeout(150)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.process,
+    pytest.mark.patches,
+    pytest.mark.timeout(150),
+]
 
 SERVER = (sys.executable, str(Path(__file__).with_name("hanging_server.py")), "serve")
 

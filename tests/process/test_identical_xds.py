@@ -35,7 +35,7 @@ from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.xds_versions import SIDECAR
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 NODE = "shop/payment/1"
 

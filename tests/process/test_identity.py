@@ -26,7 +26,7 @@ from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 @pytest.fixture(scope="module")

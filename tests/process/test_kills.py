@@ -23,7 +23,7 @@ from tests.unit.frontends.grpc.client import op_put
 
 KILLS = int(os.environ.get("KVSTORE_KILLS", "6"))
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(60 + 6 * KILLS)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(60 + 6 * KILLS)]
 
 
 def check(server: Server) -> subprocess.CompletedProcess[str]:

@@ -22,7 +22,7 @@ from tests.support.fake_kubernetes import FakeKubernetes
 from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until_async, within_s
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(180)]
 
 ALL = Selection(health=Health.ALL)
 SERVICE = {"spec": {"ports": [{"port": 80}]}}

@@ -20,7 +20,7 @@ from tests.support.command import kvstore
 from tests.support.ports import free_ports
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 PEERS = "kvstore-members.kvstore.svc"
 

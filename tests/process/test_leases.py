@@ -21,6 +21,7 @@ from tests.support.traffic import leader_of, settled_hashes
 from tests.unit.frontends.grpc.client import Bidi, Client, create, op_put
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.process,
     pytest.mark.timeout(120),
     pytest.mark.no_pauses("the deadlines of leases of 2 to 4 s are the subject"),

@@ -21,7 +21,7 @@ from tests.support.rpc import Rpc
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -25,7 +25,7 @@ from tests.support.servers import KVSTORE, make_cluster
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 APP = {"Name": "app", "Port": 80, "Check": {"TTL": "1h"}}
 REGISTER = "agent/service/register"

@@ -14,7 +14,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, STABLE_LEADER, Server, make_cluster
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 CAP_BYTES = 320 * 1024**2
 _LIMIT = f"resource.setrlimit(resource.RLIMIT_DATA, ({CAP_BYTES}, {CAP_BYTES}))"

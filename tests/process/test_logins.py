@@ -30,7 +30,7 @@ from tests.support.time_limits import until, within_s
 
 TTL_S = 10
 """A password change can take seconds on a busy host."""
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(scope="module")

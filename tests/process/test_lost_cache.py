@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.builds import ROOT
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 _MOUNTS = """
 set -e

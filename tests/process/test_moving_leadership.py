@@ -20,7 +20,7 @@ from tests.support.time_limits import until
 from tests.support.traffic import leader_of, metric
 from tests.support.writers import ELECTION_S, Writers
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 LONG_ELECTION_TIMEOUT = (f"--election-timeout={1000 * ELECTION_S}",)
 

@@ -23,7 +23,7 @@ from tests.support.corruption import CORRUPTIONS, REPLACEMENTS
 from tests.support.fault_cluster import mounted
 from tests.support.nemesis import BAD_LINKS, DISKS, KILLS, PARTITIONS, PAUSES, Fault
 
-pytestmark = [pytest.mark.process]
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 SEED = int(os.environ.get("KVSTORE_SEED", "1"))
 

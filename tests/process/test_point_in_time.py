@@ -21,6 +21,8 @@ from kvstore.store.backup.time_marks import format_time
 from kvstore.testing import TemporaryCluster
 from tests.support.time_limits import until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TemporaryCluster]:

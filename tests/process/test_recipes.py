@@ -17,7 +17,7 @@ from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import environment
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(3)
 
 # Acquires the lock, prints the token, and attempts a guarded write after a line on stdin.

@@ -25,7 +25,7 @@ from tests.support.builds import environment
 from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until, until_async
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 OLD = "10.0.0.1"

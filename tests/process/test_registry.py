@@ -20,7 +20,7 @@ from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of
 from tests.unit.frontends.grpc.client import Client
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 SERVICE = "/kvstore.registry.v1.Registry/"
 LATE_S = within_s(1.0)

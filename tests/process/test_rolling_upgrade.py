@@ -15,7 +15,7 @@ from tests.support.servers import STABLE_LEADER, Server, make_cluster
 from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 RECENT = ("96ce8cac", "a012ac6f")
 
 

@@ -26,7 +26,7 @@ from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 SAVED = "scheduled backup saved"
 

@@ -24,7 +24,7 @@ from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Server, make_cluster
 from tests.unit.security.tls_harness import client_context
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 _NAMED = b"CommonName of client sending a request against gateway will be ignored"
 

@@ -26,7 +26,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import READY, make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 ROOT = Path(__file__).parents[2]
 

@@ -25,7 +25,7 @@ from tests.support.builds import ROOT
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 COMMAND = (sys.executable, "-m", "kvstore.cli.main")
 

@@ -18,6 +18,7 @@ from tests.support.time_limits import until
 from tests.support.traffic import metric
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.process,
     pytest.mark.no_pauses(
         "throughput and the absence of elections at the default timeout are the subject"

@@ -18,7 +18,7 @@ import pytest
 from tests.support.builds import ROOT
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 BUILD_FILES = (
     *("pyproject.toml", "setup.py", "requirements-build.lock", "scripts/build_backend.py"),

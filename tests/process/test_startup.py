@@ -13,7 +13,7 @@ from tests.support.power_loss import log_end, newest_segment
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 
 def ends_with(server: Server, *patterns: str) -> int:

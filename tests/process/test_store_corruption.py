@@ -39,7 +39,7 @@ from tests.process.lmdb_pages import Region, regions
 from tests.sim import counts
 from tests.sim.prng import Prng
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 ROOT = Path(__file__).resolve().parents[2]
 FLIPS = 90  # one per kind of region

@@ -33,7 +33,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import READY, Cluster, make_cluster
 from tests.support.time_limits import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 STORED = sorted((Path(__file__).parents[1] / "stored").glob("format-*/*.tar.xz"))
 

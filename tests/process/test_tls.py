@@ -16,7 +16,7 @@ from tests.support.servers import READY, STABLE_LEADER, Cluster, Server, make_cl
 from tests.support.time_limits import until
 from tests.unit.security.tls_harness import client_context
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 
 def https(

@@ -30,7 +30,7 @@ from tests.support.terminals import BackgroundCommand, Screen, Terminals
 from tests.support.time_limits import until
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(180)]
 
 SERVICES, CLI, README = (
     ROOT / "docs/tutorials/service-discovery.md",

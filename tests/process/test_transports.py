@@ -20,7 +20,7 @@ from tests.support.time_limits import until, within_s
 from tests.support.traffic import watchers
 from tests.unit.frontends.grpc.client import create
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 OPTIONS = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
 FIXED_WINDOW = ("grpc.http2.bdp_probe", 0)

@@ -23,7 +23,7 @@ from tests.support.time_limits import until, within_s
 from tests.support.traffic import leader_of, metric
 from tests.unit.frontends.grpc.client import Bidi, Client, create
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
 WATCH = "/etcdserverpb.Watch/Watch"
 

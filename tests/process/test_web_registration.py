@@ -20,7 +20,7 @@ from tests.support.third_party import libraries
 from tests.support.time_limits import until, within_s
 from tests.support.web_servers import WebServer
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 slow = pytest.mark.slow
 
 APPS = "tests.process.web_apps"

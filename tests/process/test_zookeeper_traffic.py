@@ -30,7 +30,7 @@ from tests.support.third_party import leader_of
 from tests.support.time_limits import QUIET, until, within_s
 from tests.support.zookeeper_apps import kazoo, zookeeper_cluster
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 DIRECTORY = "/services/web.prod"
 OTHER_TEAM = "10.0.0.66"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.traffic import Traffic
+
+pytestmark = pytest.mark.integration
 
 
 def chunk_hashes(bench: Bench) -> list[ChunkHash]:

@@ -6,6 +6,7 @@ import random
 from contextlib import ExitStack
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,9 @@ from kvstore.store.statemachine.tables import range_bounds
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, tiny_slices
+
+pytestmark = pytest.mark.integration
+
 
 _KEYS = [b"%02d" % number for number in range(60)]
 _KEYS += [b"\0", b"0\0", b"07\0", b"07\0\xff", b"3" * 30, b"3" * 30 + b"4", b"\xff"]

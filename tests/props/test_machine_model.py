@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -93,6 +94,7 @@ def _compare_states(bench: Bench, model: Model) -> None:
     assert replayed == [tuple(event) for event in model.events if event.revision >= since]
 
 
+@pytest.mark.integration
 @examples(60)
 @given(seeds, lengths, st.booleans())
 def test_state_machine_matches_model(seed: int, length: int, tiny: bool) -> None:
@@ -124,6 +126,7 @@ def _check_against_model(seed: int, length: int) -> None:
     _compare_states(bench, model)
 
 
+@pytest.mark.integration
 @examples(40)
 @given(seeds, lengths)
 def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
@@ -162,6 +165,7 @@ def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> N
     _check_leftovers(cut, model)
 
 
+@pytest.mark.integration
 @examples(40)
 @given(seeds, lengths, st.integers(0, 40))
 def test_older_version_can_continue_interrupted_key_sweep(

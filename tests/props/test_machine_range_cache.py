@@ -136,6 +136,7 @@ def _exact(cache: RangeCache) -> None:
         assert len(block.keys) == len(block.fields)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("max_bytes", [RANGE_CACHE_BYTES, _SMALL_BYTES])
 @pytest.mark.parametrize("tiny", [False, True])
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 60))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, tiny_slices
 from tests.unit.store.statemachine.traffic import Traffic
+
+pytestmark = pytest.mark.integration
 
 
 def hash_at(bench: Bench, revision: int) -> HashResult:

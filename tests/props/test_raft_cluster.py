@@ -9,6 +9,9 @@ import pytest
 from tests.props.example_counts import TIMES
 from tests.props.raft_cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
+
 SEEDS = 48 * TIMES
 STEPS = 400
 HEAL_STEPS = 600

@@ -161,6 +161,7 @@ class Run:
         self.wal = None
 
 
+@pytest.mark.integration
 @examples(60)
 @given(st.integers(0, 2**32))
 def test_acknowledged_writes_survive_any_crash(seed: int) -> None:
@@ -170,6 +171,7 @@ def test_acknowledged_writes_survive_any_crash(seed: int) -> None:
     run.open()
 
 
+@pytest.mark.integration
 def test_workload_covers_every_case() -> None:
     happened: Counter[str] = Counter()
     for seed in range(60):

@@ -111,6 +111,7 @@ def tiny_bounds() -> Iterator[None]:
         yield
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("tiny_bounds")
 @examples(14)
 @given(st.integers(0, 1 << 32))

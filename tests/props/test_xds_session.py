@@ -52,6 +52,7 @@ def assert_up_to_date(client: Client, roots: list[Reference]) -> None:
         assert has == expected, kind
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("whole", [False, True])
 def test_envoy_converges(whole: bool) -> None:
     for seed in range(SEEDS):
@@ -86,6 +87,7 @@ def test_proxyless_grpc_client_converges() -> None:
         assert_up_to_date(client, [Reference(LISTENER, n) for n in client.named[LISTENER]])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("whole", [False, True])
 def test_client_that_nacks_keeps_previous_config(whole: bool) -> None:
     for seed in range(SEEDS):

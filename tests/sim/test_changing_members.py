@@ -18,6 +18,9 @@ from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.scripted_cluster import DirectedCluster, directed
 
+pytestmark = pytest.mark.integration
+
+
 CHANGES = 4
 MAX_VOTERS = 5
 

@@ -14,6 +14,9 @@ from tests.sim.counts import record
 from tests.sim.run import run_seed
 from tests.support.nightly_seeds import fresh
 
+pytestmark = pytest.mark.integration
+
+
 ROOT = Path(__file__).resolve().parents[2]
 PAIRS = int(os.environ.get("KVSTORE_SIM_PAIRS", "20"))
 _TOGETHER = 5

@@ -152,6 +152,7 @@ def random_history(seed: int, steps: int = 200) -> None:
         assert checkpoints
 
 
+@pytest.mark.integration
 def test_no_lease_expires_early_in_a_random_history() -> None:
     random_history(1, steps=80)
 

@@ -179,6 +179,7 @@ def test_repeated_pauses_of_the_leader_do_not_add_up() -> None:
         assert set(leader.machine.leases) == {LEASE}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("members", [nightly(3), 5])
 def test_a_leader_with_a_slow_disk_hands_over_to_a_member_with_a_fast_one(members) -> None:
     with directed(members) as sim:
@@ -213,6 +214,7 @@ def test_leadership_stays_while_all_disks_are_slow(syncs_ms, every_s) -> None:
         assert (sim.leader, leader.raft.term) == (leader, term)
 
 
+@pytest.mark.integration
 def test_a_slow_leader_stays_if_the_others_are_too_slow_to_elect_a_new_one() -> None:
     """An election takes two syncs, which here is longer than any election timeout."""
     with directed(3) as sim:

@@ -15,6 +15,9 @@ from tests.sim.cluster import url_of
 from tests.sim.process import Process
 from tests.sim.scripted_cluster import DirectedCluster, directed
 
+pytestmark = pytest.mark.integration
+
+
 LEARNERS = 30
 MAX_LAG_S = 1.2 * (LEARNER_ROUND_INTERVAL_S + RELAY_POLL_INTERVAL_S)
 """The maximum learner lag during writes, as documented in docs/how-to/cluster-membership.md."""

@@ -140,6 +140,7 @@ def catch(numbers: Iterable[str]) -> None:
     assert not missed, f"no longer detected within {NEARBY} seeds: {missed}"
 
 
+@pytest.mark.integration
 @pytest.mark.sim
 @pytest.mark.timeout(600)
 def test_known_bugs_are_still_caught() -> None:

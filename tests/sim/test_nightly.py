@@ -56,6 +56,7 @@ def run(directory: Path, *more: str) -> Progress:
     return Progress.read(file)
 
 
+@pytest.mark.integration
 def test_passed_tests_are_not_run_again(tmp_path: Path) -> None:
     (tmp_path / "fail-b").touch()
     first = run(tmp_path)

@@ -39,6 +39,7 @@ def test_start_fails_permanently_once_a_former_peer_has_dialed() -> None:
         assert read(sim, others[0]) == ACKNOWLEDGED_VALUE
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("replaced", [False, True])
 def test_a_first_member_that_lags_accepts_a_leader_that_it_does_not_know(replaced: bool) -> None:
     """With `replaced`, the leader knows the first member's peers only as removed members."""

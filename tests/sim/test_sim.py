@@ -83,6 +83,7 @@ def test_seed_is_repeatable_and_a_shorter_run_is_a_prefix() -> None:
     assert whole.lines[: len(part.lines)] == part.lines
 
 
+@pytest.mark.integration
 def test_shrink_minimizes_a_failing_seed() -> None:
     case, outcome = shrink(Case(3, "canary"), budget=12)
     assert outcome.violation is not None
@@ -92,6 +93,7 @@ def test_shrink_minimizes_a_failing_seed() -> None:
     assert case.run().violation is not None
 
 
+@pytest.mark.integration
 def test_fault_points_and_rare_paths_are_exercised() -> None:
     def change(params: Params) -> None:
         params.rates = {"crash at point": 20.0}
@@ -106,6 +108,7 @@ def test_fault_points_and_rare_paths_are_exercised() -> None:
     assert faults.maybe("apply.one_entry") is False, "the hooks must be uninstalled"
 
 
+@pytest.mark.integration
 def test_members_low_on_disk_space_step_down_and_recover() -> None:
     def change(params: Params) -> None:
         params.rates = {}
@@ -120,6 +123,7 @@ def test_members_low_on_disk_space_step_down_and_recover() -> None:
     assert outcome.faults["writes refused for want of space"] > 0
 
 
+@pytest.mark.integration
 def test_users_are_denied_after_losing_permissions() -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.rates = 1_200, 3, {}
@@ -131,6 +135,7 @@ def test_users_are_denied_after_losing_permissions() -> None:
         assert outcome.faults[f"users: {what}"] > 0, what
 
 
+@pytest.mark.integration
 def test_zookeeper_sessions_keep_their_guarantees_through_crashes() -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.zookeeper_clients = 1_000, 3, 3
@@ -143,6 +148,7 @@ def test_zookeeper_sessions_keep_their_guarantees_through_crashes() -> None:
         assert outcome.faults[f"zookeeper: {what}"], what
 
 
+@pytest.mark.integration
 def test_multi_acls_and_persistent_watches_keep_their_guarantees_through_crashes() -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.zookeeper_clients = 1_000, 3, 4
@@ -167,6 +173,7 @@ def test_gray_failures_lose_no_data() -> None:
     assert all(outcome.faults[kind] for kind in EDGE_KINDS), outcome.faults
 
 
+@pytest.mark.integration
 @pytest.mark.sim
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
@@ -226,12 +233,14 @@ def test_worlds_are_garbage_collected() -> None:
     assert sum(type(each) is World for each in gc.get_objects()) <= 1
 
 
+@pytest.mark.integration
 @pytest.mark.sim
 @pytest.mark.timeout(600)
 def test_short_seeds() -> None:
     _assert_full_coverage(campaign("short", QUICK))
 
 
+@pytest.mark.integration
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", [pytest.param(22, marks=pytest.mark.slow), 24])
 def test_the_beginning_of_a_long_seed(seed: int) -> None:

@@ -12,7 +12,7 @@ from tests.sim.disk import CrashPolicy
 from tests.sim.sweep import CRASHES, record_workload, sweep, sweep_recoveries
 from tests.support.nightly_seeds import fresh
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.integration, pytest.mark.sim]
 
 OPERATIONS = 500
 WORKLOADS = int(os.environ.get("KVSTORE_SWEEPS", "4"))

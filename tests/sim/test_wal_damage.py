@@ -169,6 +169,7 @@ def run_faults(rounds: int, seed: int) -> Counter[str]:
     return seen
 
 
+@pytest.mark.integration
 def test_combined_faults_recover_only_earlier_states() -> None:
     seen = run_faults(500, seed=1)
     kinds = ("bit flipped", "sector zeroed", "sector stale", "write misdirected", "file cut")

@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 WALL = {
     ("time", "time"),
@@ -97,6 +99,7 @@ def trees(*tops: str) -> Iterator[tuple[str, ast.AST]]:
                 yield str(path.relative_to(ROOT)), ast.parse(text)
 
 
+@pytest.mark.integration
 def test_wall_clock_is_read_only_where_allowed() -> None:
     found = {name: len(uses(tree, WALL)) for name, tree in trees("raft", "kvstore")}
     assert {name: count for name, count in found.items() if count} == ALLOWED

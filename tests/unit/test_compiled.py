@@ -6,6 +6,8 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 SUSPENSIONS = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncFor, ast.AsyncWith)
 
@@ -54,6 +56,7 @@ def suspensions_in_handlers(source: str) -> list[int]:
     return found
 
 
+@pytest.mark.integration
 def test_compiled_coroutines_do_not_suspend_while_handling_an_exception() -> None:
     """Interpreted coroutines each have their own current exception, but compiled ones share it.
 

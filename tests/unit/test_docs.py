@@ -21,6 +21,9 @@ from kvstore.extensions.mesh.proxyless.bootstrap import XdsServer, bootstrap
 from tests.support.ports import free_ports
 from tests.support.time_limits import within_s
 
+pytestmark = pytest.mark.integration
+
+
 ROOT = Path(__file__).resolve().parents[2]
 ALL_DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 OWN_TESTS = (

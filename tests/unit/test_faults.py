@@ -193,6 +193,7 @@ def names_in_source() -> Counter[str]:
     return names
 
 
+@pytest.mark.integration
 def test_every_point_is_listed_and_every_listed_one_exists() -> None:
     assert set(names_in_source()) == {*faults.POINTS, *faults.CHOICES}
     assert not set(faults.POINTS) & set(faults.CHOICES)

@@ -48,6 +48,7 @@ GONE = {
 """Internal helpers and their limits that were deleted, and that no application has a use for."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("commit", EARLIER)
 def test_modules_and_exported_names_of_earlier_versions_resolve(commit, tmp_path):
     """Both paths must give the same module, because a second copy would break `except`."""

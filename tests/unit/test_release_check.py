@@ -32,6 +32,7 @@ def outcomes(root, stages):
     return [each.outcome for each in Gate(root, stages).results.values()]
 
 
+@pytest.mark.integration
 def test_stages_run_again_only_after_a_change_that_concerns_them(root):
     stages = [Stage("a", "printf a >>build/ran"), Stage("b", "printf b >>build/ran; false; true")]
     for changed, ran in ("1.md", "ab"), ("2.md", ""), ("tests/x.py", "b"), ("raft/x.py", "ab"):
@@ -114,6 +115,7 @@ def test_uncommitted_code_gets_no_result(root):
     assert outcomes(root, stages) == ["pending"]
 
 
+@pytest.mark.integration
 def test_no_kind_of_skip_is_allowed(tmp_path):
     (tmp_path / "test_a.py").write_text("import pytest; pytest.importorskip('missing')")
     (tmp_path / "test_b.py").write_text(

@@ -12,6 +12,9 @@ import pytest
 from tests.support.builds import ROOT
 from tests.support.time_limits import until
 
+pytestmark = pytest.mark.integration
+
+
 CONFTEST = """
 from tests.support import preloaded, side_by_side
 

@@ -15,6 +15,9 @@ import pytest
 
 from kvstore.base.extension import installed
 
+pytestmark = pytest.mark.integration
+
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # The project packages that each package may import, in addition to itself and `BASE_PACKAGES`.

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.builds import ROOT
 
 
@@ -21,6 +23,7 @@ def test_rejects_words_in_prose_identifiers_and_file_names(tmp_path):
     assert "use timeout" in result.stderr
 
 
+@pytest.mark.integration
 def test_allows_a_name_only_in_the_listed_files(tmp_path):
     original = ROOT / "kvstore/base/metric_aliases.py"
     copy = tmp_path / original.name

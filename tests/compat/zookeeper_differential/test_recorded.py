@@ -14,7 +14,7 @@ from tests.compat.zookeeper_differential.runner import first_difference, kvstore
 from tests.compat.zookeeper_differential.scenarios import SECURED_SCENARIOS
 from tests.support.zookeeper_security import Security
 
-pytestmark = [pytest.mark.compat, pytest.mark.process]
+pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.process]
 
 
 @pytest.mark.parametrize("secured", [False, True])

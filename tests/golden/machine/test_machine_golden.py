@@ -16,6 +16,7 @@ def test_traces_are_found() -> None:
     assert len(scripts(HERE)) >= 50
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", scripts(HERE), ids=lambda path: path.stem)
 def test_trace(path: Path, store: Store) -> None:
     check_file(path, store)

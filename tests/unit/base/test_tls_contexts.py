@@ -75,6 +75,7 @@ def calls_in(path: Path) -> Iterator[ast.Call]:
         yield from (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call))
 
 
+@pytest.mark.integration
 def test_no_other_module_creates_contexts() -> None:
     makers = {
         str(path.relative_to(SOURCES))

@@ -127,6 +127,7 @@ def test_ctrl_c_shows_no_traceback_while_modules_are_imported(tmp_path: Path) ->
     assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGINT, "", "")
 
 
+@pytest.mark.integration
 def test_optimized_python_is_rejected() -> None:
     # Read the regular bytecode cache, because -O has its own and would compile 500 modules.
     script = (

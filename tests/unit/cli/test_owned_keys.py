@@ -42,6 +42,7 @@ def has_row(prefix: bytes) -> bool:
     return any(each.startswith(prefix) or prefix.startswith(each) for each in PREFIXES)
 
 
+@pytest.mark.integration
 def test_every_internal_prefix_has_a_row() -> None:
     defined = {each for each in defined_prefixes() if not each[1].endswith(b"0")}  # range ends
     assert {b"/kvstore/consul/catalog/ttl/", b"/kvstore/secrets/"} <= {key for _, key in defined}

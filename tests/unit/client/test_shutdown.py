@@ -117,6 +117,7 @@ def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     released.set()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["itself", "client"])
 def test_cancel_and_close_do_not_hang_on_a_stuck_reader(
     stuck: threading.Event, server: Local, end: str

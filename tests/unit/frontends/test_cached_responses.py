@@ -319,6 +319,7 @@ async def compare(member: Member, target: Any, token: str) -> None:
             return
 
 
+@pytest.mark.integration
 @on_loop
 @pytest.mark.patches
 @pytest.mark.parametrize(

@@ -40,6 +40,9 @@ from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import ConsulClient
 from tests.unit.extensions.eureka.eureka import Eureka, record
 
+pytestmark = pytest.mark.integration
+
+
 SERVICES = ("payment", "Web_App", "cart")
 LABELS = ("payment", "web-app", "cart")
 ROOT = b"/kvstore/services/default/"

@@ -145,6 +145,7 @@ def test_pipelined_responses_stay_in_order_and_precede_the_close(run: Run) -> No
     run(test())
 
 
+@pytest.mark.integration
 @pytest.mark.no_pauses("a reader that stops is indistinguishable from a stalled client")
 def test_a_flood_of_clients_that_do_not_read_fails_no_reader(run: Run) -> None:
     async def test() -> None:

@@ -145,6 +145,7 @@ async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
         assert other.is_leader
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "message"),
     [

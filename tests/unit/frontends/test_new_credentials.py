@@ -122,6 +122,7 @@ async def permitted(call: Awaitable[object]) -> bool:
     return True
 
 
+@pytest.mark.integration
 @on_loop
 async def test_grpc(tmp_path: Path) -> None:
     async with secured(tmp_path) as cluster:
@@ -323,6 +324,7 @@ async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_pa
             await cluster.users("UserRevokeRole", name="al", role="all")
 
 
+@pytest.mark.integration
 @on_loop
 async def test_invalid_tokens_share_reads_and_fail_promptly_without_a_quorum(
     tmp_path: Path,

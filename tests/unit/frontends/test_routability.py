@@ -178,6 +178,7 @@ def from_kubernetes(frontends: Protocols) -> set[str]:
     return {each["addresses"][0] for each in endpoints if each["conditions"]["ready"]}
 
 
+@pytest.mark.integration
 @in_real_time("uses grpcio")
 async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> None:
     """The cases run in sequence on one member, so that cached responses are tested too."""

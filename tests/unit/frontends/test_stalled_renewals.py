@@ -253,6 +253,7 @@ def is_expired(entry):
     return entry is None or entry.instance.silent or entry.instance.stale
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("authenticated", "members"),
     [
@@ -285,6 +286,7 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated,
         assert unexpired(leader) == leases
 
 
+@pytest.mark.integration
 @on_loop
 async def test_nothing_of_an_acl_token_expires(tmp_path):
     async with secured(tmp_path, "a", "b") as root:
@@ -302,6 +304,7 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
         assert unexpired(leader) == leases
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sender", ["dead", "unauthorized"])
 @every_api
 @on_loop
@@ -372,6 +375,7 @@ async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
         await waiting
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
 @on_loop
 async def test_zookeeper_sessions_survive(tmp_path, position):
@@ -431,6 +435,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
         await stalling
 
 
+@pytest.mark.integration
 @on_loop
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""

@@ -122,6 +122,7 @@ class Traffic:
         until(lambda: missing.discard(self.send()) or not missing, "traffic reaches all")
 
 
+@pytest.mark.integration
 @mainly(Httpx, Aiohttp)
 @pytest.mark.parametrize(
     "deaths",

@@ -46,6 +46,9 @@ from tests.support.time_limits import until
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests
 
+pytestmark = pytest.mark.integration
+
+
 __all__ = ("clock",)
 
 URL = "http://payment/charge"

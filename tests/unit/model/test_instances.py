@@ -97,6 +97,7 @@ def instance(**fields: Any) -> Instance:
     return base._replace(**fields)
 
 
+@pytest.mark.integration
 @for_examples(30, 200, instances)
 def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     value = encode(given_)

@@ -268,6 +268,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
         assert registry.catalog.instances == 8
 
 
+@pytest.mark.integration
 @on_loop
 async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
     small = {"snapshot_count": 50, "snapshot_catchup_entries": 10, "snapshot_min_wal_bytes": 0}

@@ -43,6 +43,7 @@ def test_equal_fields_are_shared() -> None:
     assert last.metadata is other.metadata
 
 
+@pytest.mark.integration
 @for_examples(30, 200, instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
 def test_template_parsing_matches_decode(like: Instance, numbers: list[int]) -> None:
     for n in numbers:

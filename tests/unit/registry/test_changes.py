@@ -128,6 +128,7 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
         assert not isinstance(answers[1], BaseException)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("each", [10, nightly(40)])
 @on_loop
 async def test_heartbeats_are_not_lost_during_mass_registration(each: int, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import strategies as st
 
 from kvstore.model.names import InstanceName
@@ -14,6 +15,7 @@ MEMBERS = st.frozensets(st.integers(1, 2**64 - 1), max_size=7)
 NAMES = [InstanceName("default", "payment", f"payment-{n}") for n in range(300)]
 
 
+@pytest.mark.integration
 @for_examples(30, 200, MEMBERS, st.randoms(use_true_random=False))
 def test_member_order_does_not_matter(members: frozenset[int], r) -> None:  # type: ignore[no-untyped-def]
     shuffled = sorted(members)

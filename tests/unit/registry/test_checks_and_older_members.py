@@ -13,6 +13,9 @@ from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.instances import Instance, Status, decode, encode
 from tests.support import commits
 
+pytestmark = pytest.mark.integration
+
+
 OLDER = """
 import sys
 from kvstore.registry.lifecycle import after_override

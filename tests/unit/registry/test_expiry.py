@@ -517,6 +517,7 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
             assert abs(registry.node.machine.clock_ms - registry.node.wall_ms()) < 2_000
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [500, nightly(3_000)])
 @on_loop
 async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path) -> None:

@@ -117,6 +117,7 @@ def why(registry: Registry) -> str:
     return instance.reason.text if instance is not None else ""
 
 
+@pytest.mark.integration
 @on_loop
 async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> None:
     async with (
@@ -172,6 +173,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("crash", [True, False])
 def test_handover(tmp_path: Path, crash: bool) -> None:
     """After a crash or a stop, another member resumes the heartbeats before they expire."""
@@ -309,6 +311,7 @@ async def test_checks_run_only_on_members_that_support_them(
             await leader.service.register(checked(server.port, 9, checks=(tls,)))
 
 
+@pytest.mark.integration
 @on_loop
 async def test_the_result_of_a_replaced_check_is_not_stored(tmp_path):
     async with (

@@ -20,6 +20,7 @@ def test_registering_sets_the_times_and_the_reason() -> None:
     assert new.status is Status.STARTING
 
 
+@pytest.mark.integration
 @for_examples(30, 200, instances)
 def test_registering_again_as_it_is_changes_nothing(before: Instance) -> None:
     alive = before._replace(silent=False, stale=False)
@@ -67,6 +68,7 @@ def test_missed_heartbeat_and_recovery(
     assert lifecycle.after_heartbeat_state(back, HeartbeatState.BEATING, 9999) is back
 
 
+@pytest.mark.integration
 @for_examples(30, 200, instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
 def test_heartbeat_state_changes_no_other_fields(
     before: Instance, pulses: list[HeartbeatState]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import strategies as st
 
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
@@ -156,6 +157,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.integration
 @for_examples(100, 400, steps)
 def test_table_agrees_with_reference_model(
     moves: list[tuple[str, int, int, int, bool]],

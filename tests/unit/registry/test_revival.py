@@ -21,6 +21,7 @@ def statuses(observer):
     return [delta.after and delta.after.instance.status for _, delta in observer.deltas]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("request_", "missed"),
     [
@@ -152,6 +153,7 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
         assert statuses(changes) == [Status.DOWN, Status.DEGRADED]
 
 
+@pytest.mark.integration
 @pytest.mark.patches
 @pytest.mark.parametrize("failure", ["conflict", "timeout"])
 @on_loop

@@ -128,6 +128,7 @@ falls = st.lists(
 )
 
 
+@pytest.mark.integration
 @given(falls, st.integers(1, 12))
 def test_engages_exactly_when_threshold_is_exceeded(
     events: list[tuple[int, int, bool]], total: int

@@ -105,6 +105,7 @@ async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
             assert (stored.address, stored.port) == (address[:-3].strip("[]"), 80)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:

@@ -52,6 +52,7 @@ async def test_requests_for_a_key_run_in_order_and_survive_cancellations(tmp_pat
         await asyncio.wait_for(asyncio.gather(*opposite), 5)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_waiting_is_bounded_unless_the_queue_makes_progress(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
@@ -154,6 +155,7 @@ async def test_an_instance_is_deregistered_while_it_becomes_persistent(tmp_path:
         assert (created, entry.lease, entry.instance.override) == (True, 0, None)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_a_persistent_instance_gives_up_only_its_own_lease(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:

@@ -78,6 +78,7 @@ def test_file_without_readable_objects_is_rejected(tmp_path: Path) -> None:
         explain([tmp_path])
 
 
+@pytest.mark.integration
 def test_three_letter_country_code_causes_no_warning(tmp_path: Path) -> None:
     (tmp_path / "usa.pem").write_text(OF_THE_USA)
     command = [sys.executable, "-m", "kvstore.cli.main", "cert", "show", str(tmp_path / "usa.pem")]

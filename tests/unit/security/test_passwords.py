@@ -150,6 +150,7 @@ async def test_many_concurrent_correct_logins_succeed() -> None:
     assert not passwords._attempts
 
 
+@pytest.mark.integration
 @on_loop
 async def test_unknown_user_names_are_not_retained() -> None:
     class Name(str):

@@ -34,6 +34,7 @@ def is_rejected(tokens: SignedTokens, token: str) -> bool:
     return raised.value == INVALID_AUTH_TOKEN
 
 
+@pytest.mark.integration
 def test_token_is_verified_only_with_matching_key(tmp_path: Path) -> None:
     keys = {
         "RS256": rsa.generate_private_key(65537, 2048),

@@ -28,6 +28,8 @@ from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, Issue
 from tests.support.time_limits import until
 from tests.unit.security.tls_harness import TlsHarness, client_context, connect, settings_of
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module", params=[asyncio.new_event_loop, uvloop.new_event_loop])
 def step(request: pytest.FixtureRequest) -> Iterator[TlsHarness]:

@@ -177,6 +177,7 @@ def test_member_with_mismatched_data_does_not_serve(
     assert daemon.READY_LINE not in log.text
 
 
+@pytest.mark.integration
 def test_startup_does_not_import_optional_libraries() -> None:
     code = "import sys, kvstore.cli.serve, kvstore.server.daemon; print(*sys.modules)"
     modules = subprocess.run(
@@ -499,6 +500,7 @@ def wait_for(process: subprocess.Popen[str], text: str) -> None:
     raise AssertionError(f"the server exited without logging {text!r}")
 
 
+@pytest.mark.integration
 def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     with start(tmp_path) as process:
         process.send_signal(signal.SIGINT)

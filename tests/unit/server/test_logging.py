@@ -232,6 +232,7 @@ def stalled_writer(received: bytearray, *other_outputs: IO[str]) -> Iterator[Log
     reader.join(10)
 
 
+@pytest.mark.integration
 def test_stalled_reader_never_blocks_the_caller() -> None:
     received = bytearray()
     with stalled_writer(received) as writer:

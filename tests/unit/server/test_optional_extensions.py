@@ -14,12 +14,16 @@ from typing import Any
 import dns.message
 import dns.query
 import dns.rcode
+import pytest
 
 import kvstore
 from kvstore.base.extension import installed
 from kvstore.client import Client
 from tests.support.builds import environment
 from tests.support.ports import free_ports
+
+pytestmark = pytest.mark.integration
+
 
 SERVE = """
 import json, logging, sys

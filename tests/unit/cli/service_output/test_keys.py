@@ -27,6 +27,7 @@ def test_keys(sent: str, keys: list[str]) -> None:
     assert list(parse_keys(sent)) == keys
 
 
+@pytest.mark.integration
 @given(st.text(alphabet=st.sampled_from("\x1b[OABq/r~1;\r\x7f \x00é")))
 def test_arbitrary_input_is_handled(sent: str) -> None:
     state = TopState()

@@ -11,6 +11,8 @@ from tests.support.clock import Clock
 from tests.support.examples import run_examples
 from tests.unit.frontends.grpc.conftest import Local
 
+pytestmark = pytest.mark.integration
+
 
 def test_examples(clock: Clock, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     server = Local()

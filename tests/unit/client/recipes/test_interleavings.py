@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 
 from kvstore.client.errors import LeaseLostError
@@ -152,6 +153,7 @@ def drain(actors: list[Actor], picks: list[int]) -> None:
     raise AssertionError("the actors did not terminate")
 
 
+@pytest.mark.integration
 @for_examples(
     15, 50, picks=choices, locking=st.booleans(), consumers=st.integers(1, 4), full=st.booleans()
 )
@@ -207,6 +209,7 @@ def _rest(queue: Any, locking: bool, taken: list[bytes]) -> RecipeGenerator[None
             taken.append(value)
 
 
+@pytest.mark.integration
 @for_examples(12, 40, picks=choices, rounds=st.integers(1, 3))
 def test_double_barrier_rounds_do_not_overlap(picks: list[int], rounds: int) -> None:
     store = Store()

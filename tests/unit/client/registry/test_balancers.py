@@ -58,6 +58,7 @@ def instances(draw: st.DrawFn) -> tuple[Instance, ...]:
     )
 
 
+@pytest.mark.integration
 @for_examples(25, 100, instances(), ids, st.integers(0, 99), st.text(max_size=5))
 def test_balancers_pick_only_eligible_instances(
     some: tuple[Instance, ...], avoid: set[str], seed: int, key: str

@@ -245,6 +245,7 @@ class RegisteredProcess:
         self.process.communicate()
 
 
+@pytest.mark.integration
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
 def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
@@ -271,6 +272,7 @@ def test_second_sigterm_terminates_immediately(fake: FakeRegistry) -> None:
         assert process.wait(10) == -signal.SIGTERM
 
 
+@pytest.mark.integration
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
 def test_sigterm_deregisters_first_except_in_a_forked_child(

@@ -279,6 +279,7 @@ async def test_entries_are_authorized_when_they_are_applied(tmp_path):
         assert await put(b"/consul/kv/a", b"a") == INVALID_AUTH_TOKEN
 
 
+@pytest.mark.integration
 @on_loop
 async def test_no_request_fails_while_policies_change(tmp_path):
     async with secured(tmp_path, "a", "b", "c") as root:

@@ -149,6 +149,7 @@ async def test_a_replaced_secret_stops_working_on_a_lagging_member(tmp_path):
         assert await status(app("b"), "GET", "catalog/services") == 403
 
 
+@pytest.mark.integration
 @on_loop
 async def test_consistent_reads_on_a_stalled_member(tmp_path):
     async with secured_cluster(tmp_path) as cluster:

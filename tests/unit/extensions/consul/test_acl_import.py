@@ -6,6 +6,8 @@ from copy import deepcopy
 from types import SimpleNamespace
 from uuid import uuid4
 
+import pytest
+
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials, SourceResponse
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.extensions.consul.importer.acls import AclImporter
@@ -51,6 +53,7 @@ async def test_legacy_mode_is_a_warning(capsys):
     assert "ACLs are not imported" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 @on_loop
 async def test_only_complete_and_valid_tokens_work(tmp_path, capsys):
     good, bad = (

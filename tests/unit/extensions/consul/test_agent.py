@@ -250,6 +250,7 @@ async def test_an_expired_instance_never_passes_while_it_reports_a_problem(tmp_p
         assert seen[-1] is Status.DOWN
 
 
+@pytest.mark.integration
 @on_loop
 async def test_critical_service_is_deregistered_only_if_configured(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+import pytest
 from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
@@ -28,6 +29,7 @@ FOUND = {
 """Expected results. The server supports only HTTP/1.1."""
 
 
+@pytest.mark.integration
 @on_loop
 async def test_members_run_tls_checks(tmp_path: Path) -> None:
     issued = CertificateAuthority(tmp_path / "untrusted").issue()

@@ -168,6 +168,7 @@ async def test_locking_conflicts_only_with_writes_that_affect_it(
         assert await state_after(f"acquire={one}", f"acquire={two}", f"release={two}") == (one, 2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("writers", [4, pytest.param(12, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("members", ["a", "abc"])
 @on_loop
@@ -246,6 +247,7 @@ async def test_a_service_is_deregistered_while_it_is_updated(tmp_path: Path) -> 
         assert await api.get("agent/services") == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("members", ["a", "abc"])
 @on_loop
 async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(

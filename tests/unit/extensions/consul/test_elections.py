@@ -6,8 +6,12 @@ import asyncio
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import json_of, serving
+
+pytestmark = pytest.mark.integration
 
 
 @on_loop

@@ -8,6 +8,8 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvstore.frontends.http.fast_path import FastPath
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
@@ -36,6 +38,7 @@ async def fetch(
     return response.status, headers, response.body
 
 
+@pytest.mark.integration
 @on_loop
 async def test_responses_equal_those_of_the_handlers_under_random_changes(tmp_path: Path) -> None:
     rng = random.Random(1)

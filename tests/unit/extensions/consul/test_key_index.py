@@ -21,6 +21,7 @@ from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, secured
 
 
+@pytest.mark.integration
 def test_sorted_keys_match_a_set():
     rng, keys = random.Random(1), SortedKeys()
     added = {b"/" + bytes(rng.choices(b"ab/\xff\0", k=rng.randrange(9))): 0 for _ in range(20_000)}
@@ -39,6 +40,7 @@ def test_sorted_keys_match_a_set():
                 assert keys.under(prefix, separator, len(rests)) == sorted(expected)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_changes_during_the_load_are_kept(tmp_path):
     rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
@@ -28,6 +30,7 @@ async def count_up(api: ConsulClient, times: int) -> None:
         times -= await put_key(api, f"kv/counter?cas={entry['ModifyIndex']}", count + 1)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_members_agree(tmp_path: Path) -> None:
     async with serving(tmp_path, *MEMBERS) as first:

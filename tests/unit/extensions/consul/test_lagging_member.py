@@ -68,6 +68,7 @@ async def reset(api: ConsulClient) -> None:
         await api.put(DEREGISTER, {"Node": node["Node"]})
 
 
+@pytest.mark.integration
 @on_loop
 async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b") as api:

@@ -81,6 +81,7 @@ async def test_folders_are_listed_by_their_first_readable_key(tmp_path, monkeypa
         assert await app.get("kv/?keys&separator=/") == ["b/", "d"]
 
 
+@pytest.mark.integration
 @on_loop
 async def test_cached_reads_see_writes_through_other_members(tmp_path):
     async with serving(tmp_path, "a", "b", "c") as api:

@@ -65,6 +65,7 @@ async def test_writes_and_reads_per_request(
         assert outputs == {"web": "changed", "second": "", "long": "x" * CHECK_OUTPUT_BYTES_MAX}
 
 
+@pytest.mark.integration
 @on_loop
 async def test_concurrent_registrations_share_entries(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:

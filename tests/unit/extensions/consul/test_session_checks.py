@@ -43,6 +43,7 @@ def test_check_fields_combine_as_in_consul() -> None:
         assert Session.read(session.stored()) == session
 
 
+@pytest.mark.integration
 @on_loop
 async def test_failed_check_invalidates_its_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import dns.rcode
+import pytest
 
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
@@ -17,6 +18,9 @@ from tests.support.frontends import Frontends, http_frontends
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient
+
+pytestmark = pytest.mark.integration
+
 
 WEB = "/v1/health/service/web"
 PLAIN = {"Accept-Encoding": "identity"}

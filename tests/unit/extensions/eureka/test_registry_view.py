@@ -217,6 +217,7 @@ async def test_list_too_large_for_the_shared_cache_is_built_once() -> None:
     assert len((await lists.all_applications(variant)).data) < len(first)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_large_list_does_not_block_event_loop() -> None:
     fake = FakeCatalog()

@@ -416,6 +416,7 @@ def test_invalid_manifests(text: str, expected: str) -> None:
     assert expected in "\n".join(map(str, read(text, "f").errors))
 
 
+@pytest.mark.integration
 def test_yaml_alias_expansion_is_limited() -> None:
     text = "apiVersion: networking.istio.io/v1\nkind: VirtualService\nmetadata: {name: a}\n"
     many = ", ".join(f"h{i}: *m" for i in range(300))

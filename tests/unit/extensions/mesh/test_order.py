@@ -56,6 +56,7 @@ def fits(found: HttpRoute, path: str, *, has_header: bool) -> bool:
     return any(map(one, found.match or (HttpMatch(),)))
 
 
+@pytest.mark.integration
 def test_each_resource_keeps_its_own_order() -> None:
     for seed in range(100):
         check_order(seed)

@@ -72,6 +72,7 @@ def test_explain_reports_why_a_port_accepts_only_http(resource: AnyResource, rea
         assert reason in text
 
 
+@pytest.mark.integration
 def test_explain_needs_no_envoy_messages() -> None:
     """Envoy's messages come with the `mesh` extra, and a member without it also serves `mesh
     apply`."""

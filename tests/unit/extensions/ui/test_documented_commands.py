@@ -14,6 +14,9 @@ from tests.support.pages import Page
 from tests.support.site import site
 from tests.support.tools import require
 
+pytestmark = pytest.mark.integration
+
+
 MANUAL = ROOT / "docs/reference/http-api.md"
 THERE = "http://127.0.0.1:2381"
 

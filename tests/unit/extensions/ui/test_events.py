@@ -188,6 +188,7 @@ async def test_client_ahead_of_this_member_waits_for_it_to_catch_up(
         changing.cancel()
 
 
+@pytest.mark.integration
 @pytest.mark.patches
 @on_loop
 async def test_unread_stream_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

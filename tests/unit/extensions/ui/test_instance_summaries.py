@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 
 from kvstore.extensions.ui.service_list import summarize
@@ -33,6 +34,7 @@ FIELDS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.integration
 @for_examples(40, 400, FIELDS)
 def test_partial_parse_agrees_with_full_parse(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)

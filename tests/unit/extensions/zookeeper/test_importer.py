@@ -108,6 +108,7 @@ async def copy(source: Any, address: str, **options: Any) -> dict[str, str]:
     return {path: outcome for path, outcome in outcomes.items() if outcome != "unchanged"}
 
 
+@pytest.mark.integration
 @in_real_time("uses grpcio")
 async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> None:
     copied: dict[str, Any] = {"/": b"root", "/q": None, "/lock": b"", "/lock/a": b"x" * 300_000}

@@ -83,6 +83,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
             ]
 
 
+@pytest.mark.integration
 @pytest.mark.patches
 @on_loop
 async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
@@ -430,6 +431,7 @@ async def test_a_session_lasts_its_timeout_after_a_reconnect_or_a_request(tmp_pa
             assert client.connected == first
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("partitioned", [False, True])
 @on_loop
 async def test_a_late_request_is_answered_only_if_it_renews_the_session(

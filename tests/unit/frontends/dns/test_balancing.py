@@ -184,6 +184,7 @@ CASES = {
 WRITES = ("none", "unrelated", "related")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("case", "writes"),
     [
@@ -269,6 +270,7 @@ def test_srv_target_and_its_address_are_chosen_independently() -> None:
 LARGE = ANSWER_INSTANCES_MAX + 100
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("question", "name"),
     [
@@ -322,6 +324,7 @@ def test_every_page_has_the_only_tagged_ipv6_address() -> None:
     assert {next(lookup.records())[0] for _ in range(50)} == {AAAA}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "count"),
     [

@@ -77,6 +77,7 @@ def respond(harness: ResponderHarness, message: bytes, *, cached: bool = True) -
     return before + after[4:]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("steps", [40, pytest.param(100, marks=pytest.mark.nightly)])
 @on_loop
 async def test_cached_responses_match_uncached_under_random_changes(

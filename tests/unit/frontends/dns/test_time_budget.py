@@ -159,6 +159,7 @@ def test_the_budget_gives_a_fifth_of_every_second() -> None:
     assert 0.002 * len(worked) > 1.7
 
 
+@pytest.mark.integration
 @on_loop
 async def test_background_jobs_yield_to_event_loop() -> None:
     worker = BackgroundWorker(Scheduler())

@@ -267,6 +267,7 @@ def test_services_over_1000_instances_are_divided_into_equal_pages() -> None:
     assert len(desk.query(NAME).answer[0]) == 525
 
 
+@pytest.mark.integration
 @for_examples(
     30,
     100,

@@ -214,6 +214,7 @@ async def with_users(channel: Any) -> tuple[str, str]:
     return tokens[0], tokens[1]
 
 
+@pytest.mark.integration
 @in_real_time("uses grpcio")
 async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as made:

@@ -14,6 +14,8 @@ from kvstore.client.errors import KvError
 from tests.support.endpoint_slices import endpoint_slice
 from tests.support.member_thread import member_thread
 
+pytestmark = pytest.mark.integration
+
 
 def applying(*manifests: dict[str, Any]) -> Any:
     return mesh.apply({"a.yaml": yaml.dump_all(manifests)})

@@ -182,6 +182,7 @@ async def test_rejected_stream_does_not_count_against_the_stream_limit(tmp_path:
         assert not client.connection.streams
 
 
+@pytest.mark.integration
 @on_loop
 async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> None:
     rng = random.Random(45)

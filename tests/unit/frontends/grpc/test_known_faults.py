@@ -79,6 +79,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
         assert refused.value == USER_EMPTY
 
 
+@pytest.mark.integration
 @on_loop
 async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
     """etcd #14616, #9695: leases never expired if the server could not sign tokens, as with only a

@@ -256,6 +256,7 @@ def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
 # Streams
 
 
+@pytest.mark.integration
 def test_a_stalled_watcher_slows_no_writer_and_misses_nothing(local: Local, wire: Client) -> None:
     call = local.channel.unary_stream(
         "/etcdserverpb.Watch/Watch",

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import aclosing
 
+import pytest
+
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
@@ -10,6 +12,9 @@ from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
 from tests.support.event_loops import on_loop
 from tests.unit.store.node.nodes import running
+
+pytestmark = pytest.mark.integration
+
 
 REQUESTS = {
     "Range": rpc_pb2.RangeRequest(key=b"a", serializable=True),

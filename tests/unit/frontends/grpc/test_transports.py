@@ -465,6 +465,7 @@ def test_calls_wait_while_the_loop_is_busy() -> None:
         assert held.result(20) == b"held"
 
 
+@pytest.mark.integration
 def test_more_than_1024_streams_on_one_connection() -> None:
     total = 1_100
     opened: list[Echo] = []

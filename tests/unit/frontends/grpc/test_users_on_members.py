@@ -296,6 +296,7 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "leads"),
     [
@@ -453,6 +454,7 @@ async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> Non
         assert refused.value.code is Code.UNAVAILABLE
 
 
+@pytest.mark.integration
 @on_loop
 async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> None:
     backup = tmp_path / "backup"

@@ -56,6 +56,7 @@ CHECKS = st.builds(
 )
 
 
+@pytest.mark.integration
 @given(CHECKS)
 def test_json_round_trip(check: Check) -> None:
     assert check_from_json(json.loads(json.dumps(to_json(check)))) == check

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -62,6 +63,7 @@ def test_warnings_degrade_immediately_and_count_as_success() -> None:
     assert statuses("ppccwcc") == "SUUUEEE"
 
 
+@pytest.mark.integration
 @given(st.text("pwc", max_size=60), st.integers(1, 5), st.integers(1, 5))
 def test_status_changes_only_after_threshold(word: str, up: int, down: int) -> None:
     letters_seen = statuses(word, healthy_after=up, unhealthy_after=down)

@@ -47,6 +47,7 @@ RECORDS = st.dictionaries(
 )
 
 
+@pytest.mark.integration
 @for_examples(30, 200, st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
 def test_buckets_round_trip(tables: dict[bytes, dict[bytes, bytes]]) -> None:
     buckets: Buckets = {name: sorted(records.items()) for name, records in tables.items()}

@@ -26,6 +26,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
         yield bench
 
 
+@pytest.mark.integration
 def test_export_has_state_at_its_start(bench: Bench, tmp_path: Path) -> None:
     with closing(ExportedStore(tmp_path / "store")) as image:
         bench.put(b"later", b"1")
@@ -49,6 +50,7 @@ def test_canceled_export_leaves_no_process_or_reader(bench: Bench, tmp_path: Pat
     assert str(image._process.pid) not in bench.store._env.readers()
 
 
+@pytest.mark.integration
 def test_subprocess_failure_is_raised(tmp_path: Path) -> None:
     (tmp_path / "store").write_bytes(b"no store at all" * 1000)
     with pytest.raises(StoreFailedError, match="creating a backup"):

@@ -57,6 +57,7 @@ async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]
         release.set()
 
 
+@pytest.mark.integration
 @on_loop
 async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -148,6 +149,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
         assert not node.runtime.backups._streams
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cause", ["defragmentation", "cancelled defragmentation", "snapshot"])
 @on_loop
 async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:

@@ -520,6 +520,7 @@ async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
     await nodes.stop_all()
 
 
+@pytest.mark.integration
 @on_loop
 async def test_crash_during_snapshot_install_loses_nothing(
     tmp_path: Path,

@@ -396,6 +396,7 @@ async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) ->
 # Warning about unstarted members
 
 
+@pytest.mark.integration
 @on_loop
 async def test_leader_warns_until_all_initial_members_have_started(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -152,6 +152,7 @@ async def test_store_is_retained_when_its_marker_cannot_be_written(tmp_path: Pat
         assert (await get(node, b"k")).kvs[0].value == b"1"
 
 
+@pytest.mark.integration
 @on_loop
 async def test_failed_snapshot_installation_preserves_existing_data(
     tmp_path: Path,
@@ -179,6 +180,7 @@ async def test_failed_snapshot_installation_preserves_existing_data(
         await until_async(lambda: behind.revision == leader.revision)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_leader_survives_corruption_in_old_entries_that_a_follower_needs(
     tmp_path: Path,

@@ -18,6 +18,8 @@ from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put
 from tests.unit.store.node.test_peer_history import has_published
 
+pytestmark = pytest.mark.integration
+
 
 async def add(nodes: Nodes, name: str, *, learner: bool = False) -> Node:
     leader = await nodes.leader()

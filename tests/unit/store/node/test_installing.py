@@ -39,6 +39,7 @@ async def leave_one_behind(nodes: Nodes) -> tuple[Node, str]:
     return leader, behind.config.name
 
 
+@pytest.mark.integration
 @on_loop
 async def test_member_votes_while_extracting_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.store.node.applier import LogMemory
 from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES, REPLICATED_LOG_BYTES
 from raft.config import Config
@@ -29,6 +31,7 @@ def test_unapplied_entries_are_evicted_above_the_size_limit() -> None:
     assert raft.floor_index == 0
 
 
+@pytest.mark.integration
 def test_applied_entries_stay_in_memory_only_for_a_lagging_follower() -> None:
     cluster = Cluster(catchup=5_000)
     leader = cluster.elect()

@@ -16,6 +16,9 @@ from kvstore.store.statemachine import run
 from tests.support.sizes import seeds
 from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
+pytestmark = pytest.mark.integration
+
+
 REGISTER = b"register"
 
 

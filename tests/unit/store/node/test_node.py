@@ -317,6 +317,7 @@ async def test_stopped_leader_transfers_leadership_and_restarts_from_its_files(
         assert back.member_id == old.member_id
 
 
+@pytest.mark.integration
 @on_loop
 async def test_node_behind_the_compacted_log_receives_a_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=20) as nodes:
@@ -552,6 +553,7 @@ async def test_members_publish_themselves_and_agree_on_a_version(tmp_path: Path)
         assert [m.id for m in listed] == sorted(m.id for m in listed)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_member_with_a_lower_quota_raises_the_alarm(tmp_path: Path) -> None:
     async with running(tmp_path) as nodes:
@@ -652,6 +654,7 @@ async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
         assert (await get(node, b"k")).kvs[0].value == b"1"
 
 
+@pytest.mark.integration
 @on_loop
 async def test_large_range_is_streamed_in_chunks(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -682,6 +685,7 @@ async def test_backup_stream_length_is_accepted_by_etcd_clients(tmp_path: Path) 
         assert chunks[0][1] == total - 4096
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cause", ["the store grew", "the store is rewritten"])
 @on_loop
 async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, cause: str) -> None:
@@ -724,6 +728,7 @@ async def test_backup_fails_with_an_error_when_its_store_is_closed(tmp_path: Pat
         assert not node.runtime.backups._streams
 
 
+@pytest.mark.integration
 @on_loop
 async def test_concurrent_backups_are_limited(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:

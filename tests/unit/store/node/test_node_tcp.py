@@ -37,6 +37,7 @@ async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: P
         assert (await back.lease_time_to_live(lease, False)).granted_ttl == 5
 
 
+@pytest.mark.integration
 @on_loop
 async def test_a_snapshot_over_tcp(tmp_path: Path) -> None:
     network = TcpNetwork()

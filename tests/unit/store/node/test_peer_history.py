@@ -16,6 +16,8 @@ from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async, within_s
 from tests.unit.store.node.nodes import Nodes, get, put
 
+pytestmark = pytest.mark.integration
+
 
 async def grow(nodes: Nodes, *names: str) -> None:
     """Adds voters to the cluster of member `a`."""

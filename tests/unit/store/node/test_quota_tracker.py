@@ -18,6 +18,9 @@ from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running
 
+pytestmark = pytest.mark.integration
+
+
 MIB = 1024**2
 VALUE = bytes(MIB // 4)
 

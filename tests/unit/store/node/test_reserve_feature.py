@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine.features import HEALTH_RESERVE
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running
 from tests.unit.store.node.test_backups import blocked
+
+pytestmark = pytest.mark.integration
+
 
 QUOTA_BYTES = 4 * 1024**2
 

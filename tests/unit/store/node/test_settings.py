@@ -96,6 +96,7 @@ async def test_partitioned_member_increases_its_term_only_without_pre_vote(
             await until_async(lambda: cut_off.term > term + 1)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_path: Path) -> None:
     assert ALTERNATIVE_VALUES.keys() | IDENTITY_SETTINGS == {

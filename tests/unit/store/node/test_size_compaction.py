@@ -42,6 +42,7 @@ async def rewrite(node: Node, sizes: Iterable[int]) -> None:
         await asyncio.sleep(1 / 6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [100, nightly(250)])
 @on_loop
 @pytest.mark.parametrize("spread", [nightly(0), 0.9])
@@ -60,6 +61,7 @@ async def test_rewrites_never_fill_the_quota(
         assert (await get(node, b"k", revision=node.revision - 30)).kvs
 
 
+@pytest.mark.integration
 @on_loop
 async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path, size: int) -> None:
     async with running(tmp_path, "a", **settings_for(size)) as nodes:
@@ -80,6 +82,7 @@ async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path, size: int
         await until_async(lambda: node.status().db_in_use < 10 * size)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_follower_protects_its_smaller_quota_after_a_restart(
     tmp_path: Path, size: int

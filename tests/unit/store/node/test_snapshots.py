@@ -29,6 +29,7 @@ def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 0.02)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_every_member_compacts_its_log_after_a_snapshot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -83,6 +83,7 @@ def test_unpersisted_entries_are_limited_by_size(scale: int, leads: bool) -> Non
     assert bound / 2 < peak * scale < bound + SLACK_BYTES
 
 
+@pytest.mark.integration
 def test_pending_requests_are_limited_by_size() -> None:
     """The member that received the requests cannot apply what the other members commit."""
     cluster = Cluster()

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import (
     SWEEP_IDLE_S,
@@ -47,6 +49,7 @@ async def test_sweep_does_not_sleep_while_the_member_is_idle(tmp_path: Path) -> 
         assert loop.skipped_s - before_s < 4 * SLEEP_S, "the sweep slept after each slice"
 
 
+@pytest.mark.integration
 @on_loop
 async def test_sweep_sleeps_after_each_slice_while_clients_are_active(tmp_path: Path) -> None:
     for send_request in (put, get):

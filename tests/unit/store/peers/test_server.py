@@ -462,6 +462,7 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
             await TcpNetwork(client_tls=ssl.create_default_context()).fetch_cluster(one.url)
 
 
+@pytest.mark.integration
 @on_loop
 async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> None:
     ca = CertificateAuthority(tmp_path)

@@ -135,6 +135,7 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
         assert await one.peers.send_snapshot(2, announcement(), path)
 
 
+@pytest.mark.integration
 @pytest.mark.patches
 @on_loop
 async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(

@@ -33,6 +33,7 @@ def files(station: PeerHarness) -> Sequence[str]:
     return sorted(os.listdir(station.directory)) if station.directory.exists() else []
 
 
+@pytest.mark.integration
 @on_loop
 async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):

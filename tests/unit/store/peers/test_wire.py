@@ -26,6 +26,7 @@ def read_all(reader: FrameReader, chunks: list[bytes]) -> list[tuple[int, list[A
     return [wire.unpack(packed) for chunk in chunks for packed in reader.feed(chunk)]
 
 
+@pytest.mark.integration
 @for_examples(
     30, 200, st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data()
 )

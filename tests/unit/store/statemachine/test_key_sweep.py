@@ -11,6 +11,9 @@ from kvstore.store.storage.store import Store
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.stores import open_store
 
+pytestmark = pytest.mark.integration
+
+
 KEYS = [b"%04d" % number for number in range(1000)] + [b"long" * 150, b"\0", b"0001\0"]
 
 

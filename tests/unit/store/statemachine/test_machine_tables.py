@@ -25,6 +25,7 @@ keys = st.binary(min_size=1, max_size=8) | st.text("\0\1\xff", min_size=1, max_s
 numbers = st.integers(0, 2**64 - 1)
 
 
+@pytest.mark.integration
 @given(keys, keys)
 def test_ordered_keys_preserve_order_and_are_prefix_free(one: bytes, two: bytes) -> None:
     a, b = ordered_key(one), ordered_key(two)

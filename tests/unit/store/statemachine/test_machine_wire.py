@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ int64 = st.integers(-(2**63), 2**63 - 1) | st.integers(0, 20_000)
 blobs = st.binary(max_size=300)
 
 
+@pytest.mark.integration
 @given(int64)
 def test_int_field(number: int) -> None:
     assert int_field(4, number) == RangeResponse(count=number).SerializeToString()
@@ -70,6 +72,7 @@ def test_pairs_and_tombstones(key: bytes, value: bytes, number: int, lease: int)
 revisions = st.integers(1, 62).flatmap(lambda bits: st.integers(1, 2**bits))
 
 
+@pytest.mark.integration
 @given(
     st.binary(min_size=1, max_size=40) | st.binary(min_size=100, max_size=40_000),
     st.binary(max_size=40).map(lambda value: b"\x01" * 32 + value) | blobs,

@@ -37,6 +37,7 @@ def test_no_overwrite_is_skipped(seed: int) -> None:
     assert all(stretches.has(main) for main in pick.sample(sorted(changed), 100))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [3_000, nightly(20_000)])
 def test_append_only_store_is_swept_in_one_step(count: int, tmp_path: Path) -> None:
     bench = Bench(open_store("lmdb", tmp_path / "store"))

@@ -76,6 +76,7 @@ def test_old_entries_keep_their_original_meaning() -> None:
     assert min(ttls) == OTHER.min_lease_ttl_s
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "variables",
     [

@@ -189,6 +189,7 @@ def test_directory_in_use_is_rejected(layout: Layout) -> None:
     assert check_data_dir(layout.data_dir).clean
 
 
+@pytest.mark.integration
 def test_missing_directory_and_log_are_reported(layout: Layout, tmp_path: Path) -> None:
     assert not check_data_dir(tmp_path / "elsewhere").clean
     for path in layout.wal.iterdir():

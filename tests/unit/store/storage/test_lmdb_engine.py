@@ -48,6 +48,7 @@ def test_a_file_is_opened_by_the_engine_that_wrote_it(tmp_path: Path, major: int
     copy.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("preferred", [nightly("0"), "1", "7"])
 def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, preferred: str) -> None:
     script = (

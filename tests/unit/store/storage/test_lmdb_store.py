@@ -465,6 +465,7 @@ for number in range(10**9):
 """
 
 
+@pytest.mark.integration
 def test_killed_process_leaves_only_complete_transactions(path: Path) -> None:
     child = subprocess.Popen(
         [sys.executable, "-c", KILLED, str(path)], stdout=subprocess.PIPE, text=True

@@ -164,6 +164,7 @@ def test_reset_restarts_log_after_snapshot(disk: FakeDisk, wal: Wal) -> None:
     assert recovered.hard_state == HardState(6, 2, 100)
 
 
+@pytest.mark.integration
 def test_log_can_start_after_restored_snapshot(disk: FakeDisk) -> None:
     wal = Wal.create(disk, DIRECTORY, IDENTITY, base=(50, 3), hard_state=HardState(3, 0, 50))
     write(wal, entries(51, 51, term=4))

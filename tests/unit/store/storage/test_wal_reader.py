@@ -87,6 +87,7 @@ def test_release_during_read_is_not_reported_as_corruption(tmp_path: Path) -> No
     assert wal.reader.read(9, 12, 10**9) == model[8:]
 
 
+@pytest.mark.integration
 def test_large_batch_is_read_back_in_chunks() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY)

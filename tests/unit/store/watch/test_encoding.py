@@ -21,6 +21,7 @@ KEY_VALUES = st.builds(
 )
 
 
+@pytest.mark.integration
 @given(IDS)
 def test_control_messages_match_generated_classes(watch_id: int) -> None:
     expected = {

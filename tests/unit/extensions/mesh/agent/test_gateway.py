@@ -134,6 +134,7 @@ def test_invalid_certificate_files(tmp_path: Path) -> None:
         read_pair(str(one.key), str(one.key))
 
 
+@pytest.mark.integration
 def test_certificate_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = CertificateAuthority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])

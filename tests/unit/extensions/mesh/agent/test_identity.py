@@ -152,6 +152,7 @@ async def test_new_ca_is_trusted_within_minutes(tmp_path: Path) -> None:
     assert 2.0 <= cluster.signed_at[1] <= 2.1
 
 
+@pytest.mark.integration
 @over_days
 async def test_old_certificate_is_used_while_the_cluster_is_unreachable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -22,6 +22,9 @@ from kvstore.extensions.mesh.traffic_stats import (
 )
 from tests.support.member_thread import member_thread
 
+pytestmark = pytest.mark.integration
+
+
 ORDER = ServiceConfig(service="order", ports={"main": 1}, id="order-1")
 PAYMENT = Callee("payment.default", 8080)
 

@@ -203,6 +203,7 @@ async def test_denial_names_the_exceeded_limit(tmp_path: Path) -> None:
         assert data == [(429, "1", "1"), (429, "2", "1")]
 
 
+@pytest.mark.integration
 @on_loop
 async def test_quota_is_enforced_across_members(tmp_path: Path) -> None:
     async with quota_cluster(tmp_path, "a", "b", "c") as cluster:

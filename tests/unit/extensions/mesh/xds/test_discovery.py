@@ -114,6 +114,7 @@ class Member:
                 return [self.held(stream) for stream, _ in self.streams]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(it, marks=pytest.mark.slow) for it in (0, *range(2, len(FILES))))]
 )
@@ -157,6 +158,7 @@ def with_clients(resources, registered) -> Member:
     return member
 
 
+@pytest.mark.integration
 def test_members_agree_after_changes_to_a_service_with_host_names() -> None:
     """The routes of proxyless clients list the instances of such a service."""
     subsets = [{"name": "v1", "labels": {"version": "v1"}}]

@@ -110,6 +110,7 @@ def check_change(before, after, client, on_demand=()) -> tuple[int, list[Referen
     return len(items), [each.reference for each in stale]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", CALLERS)
 def test_retained_resources_equal_a_fresh_build(name: str) -> None:
     results = [check_change(before, after, CALLERS[name]) for before, after in changes()]
@@ -177,6 +178,7 @@ endpoints: [{addresses: [10.7.0.1]}]
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["sidecar", "transparent", "gRPC"])
 @pytest.mark.parametrize("steps", [10, pytest.param(600, marks=pytest.mark.slow)])
 def test_random_peer_authentications_and_service_entries(name: str, steps: int) -> None:

@@ -40,6 +40,7 @@ def test_window_is_exhausted_without_release() -> None:
     assert not window.take(1)
 
 
+@pytest.mark.integration
 @given(st.lists(st.binary(max_size=30), max_size=6), st.lists(st.integers(0, 200), max_size=10))
 def test_messages_survive_any_fragmentation(payloads: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(map(message, payloads))

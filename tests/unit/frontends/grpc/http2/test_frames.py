@@ -33,6 +33,7 @@ def test_frames_survive_any_chunk_size(step: int) -> None:
     assert not splitter.oversized
 
 
+@pytest.mark.integration
 @given(st.lists(st.integers(0, len(STREAM)), max_size=12))
 def test_frames_survive_random_fragmentation(cuts: list[int]) -> None:
     splitter = FrameSplitter()

@@ -17,6 +17,9 @@ from tests.unit.frontends.grpc.client import Client, create
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.http2.raw import Raw, message, request_headers
 
+pytestmark = pytest.mark.integration
+
+
 STALLED = 100
 PUTS = 300
 VALUE = bytes(5000)
