@@ -15,6 +15,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.limits import DEFERRED_SEND_DELAY_S
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from raft.types import Role
@@ -170,6 +171,8 @@ async def forget_logs(leader: Node, *followers: Node) -> None:
     for raft in (node.runtime.core.raft for node in (leader, *followers)):
         await until_async(lambda raft=raft: raft.applied_index >= committed)
         raft.compact_log(raft.applied_index)
+    # A member restarts in no time, and would still receive the leader's deferred messages.
+    await asyncio.sleep(2 * DEFERRED_SEND_DELAY_S)
 
 
 async def get(node: Node, key: bytes, **fields: Any) -> Any:

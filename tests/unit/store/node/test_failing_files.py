@@ -152,7 +152,6 @@ async def test_store_is_retained_when_its_marker_cannot_be_written(tmp_path: Pat
         assert (await get(node, b"k")).kvs[0].value == b"1"
 
 
-@pytest.mark.integration
 @on_loop
 async def test_failed_snapshot_installation_preserves_existing_data(
     tmp_path: Path,
