@@ -121,11 +121,11 @@ class _ServiceChannel:
 
     def _once_connected(self, channel: Any, limit_s: float, start: Callable[[], Any]) -> Any:
         """Calls `start`, unless the channel is still connecting after `limit_s` seconds."""
-        core, until = _core(channel), time.time() + limit_s
+        core, until = _core(channel), time.monotonic() + limit_s
         while (state := _state(core, connect=True)) in [each.value[0] for each in _CONNECTING]:
-            if time.time() >= until:
+            if (left_s := until - time.monotonic()) <= 0:
                 raise _not_connected(limit_s)
-            core.watch_connectivity_state(state, min(until, time.time() + _FORK_CHECK_S))
+            core.watch_connectivity_state(state, time.time() + min(left_s, _FORK_CHECK_S))
             yield_to_fork()
         return start()
 
