@@ -3,7 +3,9 @@
 1. A learner serves only reads, unless it is configured to serve everything.
 2. The `client-api-version` metadata must be ASCII. It is recorded in a metric.
 3. A call with `hasleader: true` is rejected while there is no known leader. A stream opened with it
-   is closed after three consecutive checks find no leader.
+   is closed after three consecutive checks find no leader. A stream may still open during the first
+   election timeout without a leader: etcd would not have noticed a crash yet, and its clients end a
+   watch that is rejected when it reconnects.
 4. A member that is unavailable because its disk is full rejects bidirectional streams, because they
    would never receive anything. The same applies to a learner whose authentication data is stale.
 5. When authentication is enabled, the caller is identified (`authenticator`) and must satisfy the
@@ -96,7 +98,8 @@ class Interceptors:
             self._last = (kind, metadata, label)
             return False
         self._last = _NO_CALL
-        if not self._node.leader_id:
+        node = self._node
+        if not node.leader_id and not (kind == "stream" and node.recently_lost_leader):
             raise NO_LEADER
         return True
 

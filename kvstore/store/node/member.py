@@ -135,6 +135,8 @@ class MemberCore:
         self.persisting: Persist | None = None
         self.term = raft.term
         self.leader_id = NO_NODE
+        self.leader_lost_at: float | None = None
+        """When this member last went from knowing a leader to knowing none."""
         self.role = Role.FOLLOWER
         self.leader_seen_at = -1e9
         """The clock time at which this member learned of the current leader."""
@@ -615,6 +617,8 @@ class MemberCore:
         now = self.clock()
         new_leader = raft.leader_id not in (NO_NODE, self.leader_id)
         was_leader = self.is_leader
+        if raft.leader_id == NO_NODE and self.leader_id != NO_NODE:
+            self.leader_lost_at = now
         self.leader_id = raft.leader_id
         self.role = raft.role
         if new_leader:

@@ -210,6 +210,13 @@ class Node:
         return self.runtime.core.leader_id
 
     @property
+    def recently_lost_leader(self) -> bool:
+        """Whether this member lost its leader less than an election timeout ago."""
+        core = self.runtime.core
+        lost_at = core.leader_lost_at
+        return lost_at is not None and core.clock() - lost_at < self.config.election_ms / 1000
+
+    @property
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
         return self.runtime.core.is_leader

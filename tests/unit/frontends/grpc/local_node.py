@@ -82,6 +82,7 @@ class LocalNode:
         self.cluster_id = CLUSTER_ID
         self.member_id = MEMBER_ID
         self.leader_id = MEMBER_ID
+        self.recently_lost_leader = False
         self.is_learner = False
         self.fenced_error = None
         self.staleness = SimpleNamespace(error=None)
