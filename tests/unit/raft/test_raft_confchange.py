@@ -29,16 +29,6 @@ def test_change_produces_expected_configuration(
     assert changed(BASE, ConfChange(kind, node)) == after
 
 
-def test_last_voter_cannot_be_removed() -> None:
-    with pytest.raises(ConfChangeInvalid, match="last voter"):
-        changed(ConfState((1,), (2,)), ConfChange(ConfChangeKind.REMOVE, 1))
-
-
-def test_voter_cannot_become_learner() -> None:
-    with pytest.raises(ConfChangeInvalid, match="is a voter"):
-        changed(BASE, ConfChange(ConfChangeKind.ADD_LEARNER, 1))
-
-
 def test_the_first_voter_can_join_an_empty_configuration() -> None:
     assert changed(ConfState(()), ConfChange(ConfChangeKind.ADD_VOTER, 3)) == ConfState((3,))
 

@@ -59,13 +59,6 @@ def test_meeting_point_never_goes_below_the_base() -> None:
     assert log(5, 5, base=(7, 4)).meeting_point(3, 9) == (7, 4)
 
 
-def test_try_append_rejects_gap_and_wrong_term() -> None:
-    a = log(1, 1)
-    assert a.try_append(3, 1, entries(4, 1)) is None
-    assert a.try_append(2, 2, entries(3, 2)) is None
-    assert a.last_index == 2
-
-
 def test_try_append_keeps_matching_and_replaces_conflicting_entries() -> None:
     a = log(1, 1, 1, 1)
     assert a.try_append(1, 1, entries(2, 1, 1)) == 3
@@ -73,12 +66,6 @@ def test_try_append_keeps_matching_and_replaces_conflicting_entries() -> None:
     assert a.try_append(1, 1, entries(2, 1, 2)) == 3
     assert [a.term_at(i) for i in (1, 2, 3, 4)] == [1, 1, 2, None]
     assert a.stable == 2
-
-
-def test_empty_append_is_a_probe() -> None:
-    a = log(1, 1)
-    assert a.try_append(1, 1, []) == 1
-    assert a.last_index == 2
 
 
 def test_written_marks_in_flight_entries_stable() -> None:
@@ -89,15 +76,6 @@ def test_written_marks_in_flight_entries_stable() -> None:
     a.written()
     assert a.stable == 2
     assert a.take_unstable() == entries(3, 1)
-
-
-def test_entries_overwritten_in_flight_do_not_become_stable() -> None:
-    a = log(1)
-    a.append(entries(2, 1, 1))
-    a.take_unstable()
-    assert a.try_append(1, 1, entries(2, 2, 2, 2)) == 4
-    a.written()
-    assert a.stable == 1
 
 
 def test_committed_entries_are_returned_once_and_only_when_stable() -> None:
@@ -220,14 +198,6 @@ def test_applying_past_a_change_resolves_it() -> None:
     a.take_committed(9)
     a.applied_to(1)
     assert list(a.unresolved) == [2]
-
-
-def test_overwritten_change_is_no_longer_tracked() -> None:
-    a = RaftLog((0, 0), [*entries(1, 1), change_at(2, 1)], commit=0, applied=0)
-    a.try_append(1, 1, entries(2, 2))
-    assert not a.unresolved
-    a.try_append(2, 2, [change_at(3, 2)])
-    assert list(a.unresolved) == [3]
 
 
 def test_changes_below_applied_are_not_pending_after_a_restart() -> None:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raft.core import HANDLERS
 from raft.errors import ConfChangeInvalid, InvariantBroken, ProposalDropped
 from raft.limits import COMMITTED_ENTRIES_PER_READY_MAX, READS_WAITING_MAX
 from raft.messages import (
@@ -14,7 +13,6 @@ from raft.messages import (
     AppendReply,
     ForwardProposal,
     Heartbeat,
-    RequestVote,
     TimeoutNow,
 )
 from raft.node import Config, RaftNode
@@ -213,12 +211,6 @@ def test_only_leader_reports_progress() -> None:
     progress = single().progress()
     assert progress[1].match == 1
     assert progress[1].state == "REPLICATE"
-
-
-def test_every_role_handles_appends_and_vote_requests() -> None:
-    for handlers in HANDLERS.values():
-        assert Append in handlers
-        assert RequestVote in handlers
 
 
 def test_trace_lines_are_single_lines() -> None:

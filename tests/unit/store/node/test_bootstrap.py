@@ -517,6 +517,7 @@ async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
     nodes = Nodes(tmp_path)
     node = (await nodes.start_all("a"))[0]
     assert (await get(node, b"k", range_end=b"l", count_only=True)).count == 200
+    assert list((tmp_path / "a" / "member" / "db").glob("store.mdb.aside*"))
     await nodes.stop_all()
 
 

@@ -142,21 +142,6 @@ async def test_fenced_member_rejoins_while_the_others_are_partitioned(tmp_path: 
 
 
 @on_loop
-async def test_single_member_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
-    async with running(tmp_path, "a") as nodes:
-        node = nodes.by_name["a"]
-        await put(node, b"k")
-        fill(node)
-        await until_async(lambda: node.runtime.disk_monitor.low_on_space)
-        assert await put_error(node) == errors.DISK_SPACE_LOW
-        assert await read(node, linearizable=True) == node.revision
-        assert not node.alarms()
-        empty(node)
-        await until_async(lambda: not node.runtime.disk_monitor.low_on_space)
-        assert await put_error(node) is None
-
-
-@on_loop
 async def test_two_of_three_members_are_low_on_space(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members = list(nodes.by_name.values())
@@ -190,6 +175,8 @@ async def test_free_space_on_the_wal_disk_is_checked(
         space[log_dir] = MIN_FREE_DISK_BYTES - 1
         await until_async(lambda: node.runtime.disk_monitor.low_on_space)
         assert await put_error(node) == errors.DISK_SPACE_LOW
+        assert await read(node, linearizable=True) == node.revision
+        assert not node.alarms()
         assert f"free on the disk of {log_dir}: too little" in caplog.text
         space[log_dir] = ENOUGH_FREE_DISK_BYTES
         await until_async(lambda: not node.runtime.disk_monitor.low_on_space)

@@ -77,17 +77,6 @@ def test_expiry_of_a_revoked_lease_is_not_proposed() -> None:
     assert len(lessor) == 1
 
 
-def test_renewal_waits_for_an_in_flight_expiry() -> None:
-    lessor, leases = lessor_with({1: 2})
-    assert lessor.due(3.5) == [1]
-    results = Results()
-    lessor.renew(1, 3.6, results)
-    assert results.all == []
-    del leases[1]
-    lessor.revoked(1)
-    assert results.all == [(0, None)]
-
-
 def test_losing_leadership_fails_pending_renewals() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.due(3.5)

@@ -617,13 +617,11 @@ def test_leader_that_removes_itself_responds_before_leaving() -> None:
     assert cluster.elect() is not leader
 
 
-@pytest.mark.parametrize("again", [True, False])
-def test_invalid_change_returns_its_error_and_the_next_change_succeeds(again: bool) -> None:
+def test_invalid_change_returns_its_error_and_the_next_change_succeeds() -> None:
     cluster = Cluster()
     cluster.elect()
     taken = Member(9, "", ("http://m1:1",))
     refused = change(cluster, ConfChangeKind.ADD_LEARNER, taken)
     assert refused.error == errors.PEER_URL_EXISTS
-    if again:
-        fine = change(cluster, ConfChangeKind.ADD_LEARNER, Member(9, "", ("http://m9:1",)))
-        assert fine.error is None
+    fine = change(cluster, ConfChangeKind.ADD_LEARNER, Member(9, "", ("http://m9:1",)))
+    assert fine.error is None

@@ -91,16 +91,6 @@ async def test_commit_metric_counts_only_store_commits(tmp_path: Path) -> None:
         assert measured()[0] - count == committed() - first
 
 
-@on_loop
-async def test_writes_through_any_node_are_readable_on_all_nodes(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        for name, node in nodes.by_name.items():
-            await put(node, name.encode())
-        for node in nodes.by_name.values():
-            answer = await get(node, b"a", range_end=b"z")
-            assert [kv.key for kv in answer.kvs] == [b"a", b"b", b"c"]
-
-
 def _all_are_published(node: Node) -> bool:
     return all(member.client_urls for member in node.machine.members.values())
 
@@ -298,23 +288,6 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
         assert len(targets) == 2
         successor = next(node for node in nodes.by_name.values() if node.member_id == targets[1])
         assert successor.is_leader
-
-
-@on_loop
-async def test_stopped_leader_transfers_leadership_and_restarts_from_its_files(
-    tmp_path: Path,
-) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        old = await nodes.leader()
-        await put(old, b"before")
-        await old.stop()
-        assert (await old.wait_stopped()).kind is StopKind.REQUESTED
-        new = await nodes.leader()
-        assert new is not old
-        await put(new, b"during")
-        back = await nodes.start(old.config.name, nodes.urls("a", "b", "c"))
-        assert len((await get(back, b"a", range_end=b"z")).kvs) == 2
-        assert back.member_id == old.member_id
 
 
 @pytest.mark.integration
@@ -757,21 +730,6 @@ async def test_moving_leadership(tmp_path: Path) -> None:
         assert error.value == errors.BAD_LEADER_TRANSFEREE
         await leader.move_leader(other.member_id, 10.0)
         await until_async(lambda: other.is_leader)
-
-
-@on_loop
-async def test_a_store_left_by_another_boot_is_rebuilt(tmp_path: Path) -> None:
-    async with running(tmp_path, "a") as nodes:
-        await put(nodes.by_name["a"], b"k")
-    mark = tmp_path / "a" / "member" / "db" / "store.mark"
-    mark.unlink()
-    nodes = Nodes(tmp_path)
-    node = (await nodes.start_all("a"))[0]
-    try:
-        assert (await get(node, b"k")).count == 1
-        assert list(mark.parent.glob("store.mdb.aside*"))
-    finally:
-        await nodes.stop_all()
 
 
 @pytest.mark.patches

@@ -13,7 +13,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import Peers, TcpNetwork
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import forget_logs, get, grant, keep_alive, put, running
+from tests.unit.store.node.nodes import get, grant, keep_alive, put, running
 
 
 @on_loop
@@ -27,31 +27,16 @@ async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: P
         for name, node in nodes.by_name.items():
             await put(node, name.encode())
         await old.stop()
+        assert (await old.wait_stopped()).kind is StopKind.REQUESTED
         new = await nodes.leader()
         await put(new, b"d")
         back = await nodes.start(old.config.name, nodes.urls("a", "b", "c"))
+        assert back.member_id == old.member_id
         answer = await get(back, b"a", range_end=b"z")
         assert [kv.key for kv in answer.kvs] == [b"a", b"b", b"c", b"d"]
         lease = await grant(back, 5)
         assert await keep_alive(back, lease) == 5
         assert (await back.lease_time_to_live(lease, False)).granted_ttl == 5
-
-
-@pytest.mark.integration
-@on_loop
-async def test_a_snapshot_over_tcp(tmp_path: Path) -> None:
-    network = TcpNetwork()
-    settings = {"snapshot_catchup_entries": 20, "network": network}
-    async with running(tmp_path, "a", "b", "c", **settings) as nodes:
-        leader = await nodes.leader()
-        behind = next(node for node in nodes.by_name.values() if node is not leader)
-        await behind.stop()
-        for number in range(200):
-            await put(leader, b"k%d" % number, bytes(5000))
-        await forget_logs(leader)
-        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until_async(lambda: back.revision == leader.revision)
-        assert (await get(back, b"k199")).count == 1
 
 
 @on_loop

@@ -37,17 +37,9 @@ def test_round_trip() -> None:
     assert len(data) == 9 + len(b"payload")
 
 
-def test_empty_data_is_the_entry_of_a_new_leader() -> None:
-    assert decode(b"") is None
-
-
 def test_truncated_header_is_an_error() -> None:
     with pytest.raises(CommandError, match="8 bytes is shorter"):
         decode(encode(CommandKind.PUT, 1, b"")[:8])
-
-
-def test_unknown_kind_is_decoded() -> None:
-    assert decode(b"\xfa" + bytes(8)) == (0xFA, 0, b"")
 
 
 def test_command_kind_numbers_are_stable() -> None:

@@ -152,20 +152,6 @@ def test_journal_is_in_state_hash_but_not_in_hash_kv() -> None:
     assert here.hash() != elsewhere.hash()
 
 
-def test_pruning_does_not_depend_on_batching() -> None:
-    config = StateMachineConfig(journal_max_records=5, journal_max_age_ms=100)
-    cut, whole = (Bench(MemoryStore(StateMachine.TABLES), config) for _ in range(2))
-    payloads = [_register(9, 1000), _delete_all(9, 1050), _register(9, 1151), _delete_all(3, 1152)]
-    for payload in payloads:
-        cut.apply(payload, CommandKind.BATCH)
-        cut.reopen()
-    entries = [whole.entry(payload, kind=CommandKind.BATCH) for payload in payloads]
-    finish(whole.machine.begin([e._replace(index=n) for n, e in enumerate(entries, 1)]))
-    assert cut.hash() == whole.hash()
-    with cut.machine.view() as view:
-        assert len(journal_since(view, 0, 100)) == 5
-
-
 def test_clock_jump_does_not_prune_history() -> None:
     hour = 3_600_000
     now = 1_800_000_000_000

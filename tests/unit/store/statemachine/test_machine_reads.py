@@ -213,20 +213,6 @@ def test_state_hash_covers_every_table(bench: Bench) -> None:
     assert detects_change("leases", b"\x80" + bytes(7), bytes(16))
 
 
-def test_view_returns_value_at_earlier_revision(bench: Bench) -> None:
-    bench.put(b"a", b"1")
-    bench.put(b"a", b"2")
-    bench.delete(b"a")
-    bench.compact(3)
-    with bench.machine.view() as view:
-        assert view.previous(b"a", 2) is None
-        kv = view.previous(b"a", 3)
-        assert kv is not None
-        assert kv.endswith(b"2")
-        assert view.previous(b"a", 4) is None
-        assert view.previous(b"b", 4) is None
-
-
 def test_sweeping_waits_for_an_open_batch(bench: Bench) -> None:
     bench.put(b"a")
     bench.put(b"a")

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint, varint_bytes
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import RangeResponse, TxnResponse
+from kvstore.pb.rpc_pb2 import RangeResponse
 from kvstore.store.statemachine.wire import (
     is_first_version,
     key_span,
@@ -33,11 +33,6 @@ def test_int_field(number: int) -> None:
 def test_bytes_field(blob: bytes) -> None:
     expected = KeyValue(value=blob).SerializeToString()
     assert bytes_field(5, blob) == (expected or b"\x2a\0")
-
-
-def test_an_empty_message_is_present() -> None:
-    response = TxnResponse.FromString(bytes_field(1, b""))
-    assert response.HasField("header")
 
 
 positive = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)

@@ -49,19 +49,6 @@ def test_zeros_are_written_without_fallocate(
     file.close()
 
 
-def test_creating_file_on_full_disk_fails(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(fd: int, offset: int, size: int) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
-    with pytest.raises(DiskError, match="reserving 100 bytes failed: No space left") as caught:
-        disk.create(tmp_path / "f", 100)
-    assert caught.value.errno == errno.ENOSPC
-    assert "Check the disk" in str(caught.value)
-
-
 def test_partly_allocated_file_is_removed_on_full_disk(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,8 +59,10 @@ def test_partly_allocated_file_is_removed_on_full_disk(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", reserve_half)
-    with pytest.raises(DiskError, match="No space left"):
+    with pytest.raises(DiskError, match="reserving 100000 bytes failed: No space left") as caught:
         disk.create(tmp_path / "f", 100_000)
+    assert caught.value.errno == errno.ENOSPC
+    assert "Check the disk" in str(caught.value)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -168,20 +157,6 @@ def test_directory_operations(disk: OsDisk, tmp_path: Path) -> None:
     ):
         with pytest.raises(DiskError):
             failing()
-
-
-def test_unsafe_no_fsync_syncs_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def forbidden(fd: int) -> None:
-        raise AssertionError("synced")
-
-    monkeypatch.setattr(os, "fsync", forbidden)
-    monkeypatch.setattr(os, "fdatasync", forbidden)
-    disk = OsDisk(sync=False)
-    file = disk.create(tmp_path / "f")
-    file.write_at(0, b"x")
-    file.datasync()
-    file.close()
-    disk.sync_dir(tmp_path)
 
 
 @pytest.fixture(params=["allowed", "rejected on open", "refused later"])

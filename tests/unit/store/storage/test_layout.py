@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError
-from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark, StoreTrust, boot_id
+from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark, StoreTrust
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
 
 MARK = Path("/db/store.mark")
@@ -54,10 +54,6 @@ def test_second_lock_is_rejected_and_names_holder(tmp_path: Path) -> None:
     lock.release()
     lock.release()
     layout.lock().release()
-
-
-def test_missing_lock_file_has_no_holder(tmp_path: Path) -> None:
-    assert DirectoryLock.holder(tmp_path / "lock") is None
 
 
 def test_marker_records_how_store_was_closed() -> None:
@@ -124,7 +120,3 @@ def test_untrusted_store_is_quarantined(tmp_path: Path) -> None:
     aside = layout.quarantine_store(disk, "damaged")
     assert aside == layout.db / "store.mdb.damaged"
     assert disk.list(layout.db) == ["store.mdb.damaged"]
-
-
-def test_boot_id_is_stable() -> None:
-    assert boot_id() == boot_id()

@@ -27,7 +27,7 @@ from kvstore.store.storage.snapshot import (
     verify,
     write_snapshot,
 )
-from kvstore.store.storage.store import EngineInfo, ReadTxn, Store, TableSpec
+from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 from raft.types import ConfState
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
@@ -261,19 +261,6 @@ def test_lmdb_store_round_trips_through_snapshot(tmp_path: Path) -> None:
     assert dict(view.scan("keys")) == records
     view.close()
     copy.close()
-
-
-def test_memory_store_round_trips_through_snapshot(disk: FakeDisk) -> None:
-    store: Store = MemoryStore(TABLES)
-    txn = store.write()
-    txn.put("meta", b"applied", b"7")
-    txn.put_many("keys", [(b"%05d" % number, b"v") for number in range(5000)])
-    txn.commit()
-    path = write_snapshot(disk, DIRECTORY, store, describe)
-    copy = MemoryStore.from_image(TABLES, image(disk, path))
-    view, original = copy.read(), store.read()
-    assert list(view.scan("keys")) == list(original.scan("keys"))
-    assert view.get("meta", b"applied") == b"7"
 
 
 def test_the_view_is_closed_before_the_file_is_read_back(

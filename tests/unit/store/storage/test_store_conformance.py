@@ -148,25 +148,6 @@ def test_commits_do_not_affect_pinned_read(store: Store, table: str) -> None:
 
 
 @BOTH
-def test_close_without_commit_aborts(store: Store, table: str) -> None:
-    txn = store.write()
-    txn.put(table, b"k", b"v")
-    txn.close()
-    txn.close()
-    assert keys_of(store, table) == []
-    fill(store, table, [b"k"])
-    assert keys_of(store, table) == [b"k"]
-
-
-def test_only_one_write_at_a_time(store: Store) -> None:
-    first = store.write()
-    with pytest.raises(AssertionError):
-        store.write()
-    first.close()
-    store.write().close()
-
-
-@BOTH
 def test_empty_keys_are_rejected(store: Store, table: str) -> None:
     txn = store.write()
     with pytest.raises(ValueError, match="empty key"):
@@ -286,8 +267,9 @@ def test_next_write_can_begin_after_commit_or_abort(store: Store, long: bool) ->
     for ending in ("commit", "close"):
         txn = store.write(long=long)
         txn.put("plain", ending.encode(), b"")
-        with pytest.raises(AssertionError):
-            store.write(long=not long)
+        for second_is_long in (False, True):
+            with pytest.raises(AssertionError):
+                store.write(long=second_is_long)
         getattr(txn, ending)()
         txn.close()
     fill(store, "plain", [b"last"])

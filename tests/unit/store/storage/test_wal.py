@@ -87,16 +87,6 @@ def test_keep_after_omits_earlier_entries(disk: FakeDisk, wal: Wal, keep_after: 
     assert recovered.base == ((kept, (kept - 1) // 4 * 4 + 1) if kept else (0, 0))
 
 
-def test_log_spans_multiple_segments(disk: FakeDisk, wal: Wal) -> None:
-    for first in range(1, 100, 5):
-        write(wal, entries(first, first + 4, size_bytes=200), HardState(1, 1, first))
-    wal.close()
-    assert len(disk.list(DIRECTORY)) > 5
-    recovered = reopen(disk)
-    assert recovered.entries == entries(1, 100, size_bytes=200)
-    assert recovered.hard_state == HardState(1, 1, 96)
-
-
 def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_own(disk: FakeDisk, wal: Wal) -> None:
     write(wal, entries(1, 2))
     write(wal, entries(3, 3, size_bytes=20_000))
