@@ -21,6 +21,8 @@ from functools import wraps
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
+from kvstore.frontends.dns import time_budget
+from kvstore.frontends.dns.time_budget import TimeBudget
 from kvstore.store.node import threads
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage import lmdb_store
@@ -220,6 +222,17 @@ class _CountedExecutor(ThreadPoolExecutor):
 # Unlike methods, these names can be replaced in the compiled build too.
 threads.SimpleQueue = _CountedJobs
 lmdb_store.ThreadPoolExecutor = _CountedExecutor
+
+
+def _refill_in_simulated_time(clock: Callable[[], float], *args: Any, **kwargs: Any) -> TimeBudget:
+    """Replaces the DNS scheduler's budgets, which would stay empty while it sleeps in no time."""
+    loop = asyncio._get_running_loop()
+    if isinstance(loop, SimulatedLoop):
+        return TimeBudget(lambda: clock() + loop.skipped_s, *args, **kwargs)
+    return TimeBudget(clock, *args, **kwargs)
+
+
+time_budget.TimeBudget = _refill_in_simulated_time
 
 
 class SimulatedHost(OsHost):
