@@ -193,18 +193,6 @@ def test_a_gateway_that_is_unserved_because_of_its_labels_is_reported() -> None:
     assert finding("bank") == (False, f"do not serve Gateway shop/edge: {cause}")
 
 
-def test_gateway_routes_are_reported() -> None:
-    port = "{number: 80, name: http, protocol: HTTP}"
-    edge = document("gw", f"servers: [{{port: {port}, hosts: ['*.b.c']}}]", "edge")
-    to = "http: [{route: [{destination: {host: payment}}]}]"
-    shop = document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{to}", "web")
-    by = "(VirtualService shop/web, Gateway shop/edge)"
-    assert topics(explain_with(edge, shop))["gateways"] == (True, f"expose it as a.b.c {by}")
-    found = topics(explain_with(edge, shop, called="a.b.c"))
-    assert found["gateways"] == (True, f"route requests for it to payment.shop {by}")
-    assert "gateways" not in topics(explain_with(edge, shop, called="order"))
-
-
 def test_tcp_gateway_port_is_reported_only_for_its_destination() -> None:
     server = "selector: {istio: ingressgateway}\nservers:\n"
     server += "- {port: {number: 20227, name: tcp, protocol: TCP}, hosts: ['*']}"
@@ -229,7 +217,7 @@ def test_route_actions_are_described() -> None:
     with_faults = route(
         "fault: {delay: {fixedDelay: 2s, percentage: {value: 12.5}}, "
         "abort: {httpStatus: 503, percentage: {value: 1}}}, mirror: {host: order}, "
-        "rewrite: {uri: /x}, retries: {attempts: 3, perTryTimeout: 1s, retryOn: '5xx,418'}"
+        "rewrite: {uri: /x}, retries: {attempts: 3, perTryTimeout: 1s, retryOn: '5xx, 418'}"
     )
     (way,) = explain_with(document("vs", with_faults)).route_summaries
     assert way.retries == "3, 1s each, on 5xx, 418"

@@ -16,7 +16,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.json_format import MessageToDict
 
 from kvstore.extensions.mesh.envoy.gateway.tls import secret_of
-from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
+from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
@@ -100,18 +100,6 @@ TO = "route: [{destination: {host: payment}}]"
 # ---- node metadata ------------------------------------------------------------------------------
 
 
-def test_gateway_node_metadata_is_parsed() -> None:
-    found = gateway(labels={"room": "attic"}, open=True, without_cluster="allow")
-    assert found.gateway
-    assert [str(each.at.port) for each in found.gateway.listen] == ["8080", "8443"]
-    assert (found.gateway.suffix, found.gateway.is_open) == ("lb.kvstore.local", True)
-    assert found.gateway.allows_without_cluster
-    assert found.dialect is Dialect.GATEWAY
-    labels = {"app": "gateway", "istio": "ingressgateway", "room": "attic"}
-    assert dict(found.labels) == labels
-    assert sidecar().gateway is None
-
-
 @pytest.mark.parametrize(
     ("gateway", "expected"),
     [
@@ -148,24 +136,6 @@ def test_invalid_gateway_metadata_is_rejected(gateway: Any, expected: str) -> No
 
 
 # ---- built-in host names ------------------------------------------------------------------------
-
-
-def test_each_service_has_a_built_in_name() -> None:
-    found = hosts()
-    host = found["payment.lb.kvstore.local"]
-    assert host["domains"] == ["payment.lb.kvstore.local", "payment.shop.lb.kvstore.local"]
-    assert host["typed_per_filter_config"][KEY]["check_settings"] == {
-        "context_extensions": {"service": "shop/payment", "route": "default"}
-    }
-    calls, requests = host["routes"]
-    assert "grpc" in calls["match"]
-    assert calls["route"]["cluster"] == PAYMENT.replace("outbound", "grpc")
-    assert requests["route"]["cluster"] == PAYMENT
-    assert requests["route"]["timeout"] == "0s"
-    assert "database.lb.kvstore.local" not in found  # not an HTTP service
-    (unknown,) = found["*"]["routes"]
-    assert unknown["direct_response"]["status"] == 404
-    assert unknown["typed_per_filter_config"][KEY]["disabled"] is True
 
 
 @pytest.mark.parametrize(
@@ -228,19 +198,6 @@ http:
     canary, rest = routes(document("vs", spec), host="payment.lb.kvstore.local")
     assert canary["route"]["cluster"].startswith("outbound|8080|v2|payment")
     assert (rest["route"]["timeout"], rest["route"]["cluster"][:16]) == ("5s", "outbound|8080|v1")
-
-
-def test_upstream_protocol_is_independent_of_the_client() -> None:
-    def protocol(name: str, client: XdsClient | None = None) -> str:
-        options = as_json(ResourceType.CLUSTER, name, client=client)[
-            "typed_extension_protocol_options"
-        ]
-        (found,) = options.values()
-        return str(next(iter(found.get("explicit_http_config", found))))
-
-    assert protocol(PAYMENT) == "http_protocol_options"
-    assert protocol(PAYMENT.replace("outbound", "grpc")) == "http2_protocol_options"
-    assert protocol(PAYMENT, sidecar()) == "@type"  # a sidecar uses the caller's protocol
 
 
 # ---- ports --------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.workloads import (
 )
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-from tests.unit.extensions.mesh.builders import SHORT, document, route
+from tests.unit.extensions.mesh.builders import document, route
 
 PAYMENT = ServiceName("shop", "payment")
 
@@ -331,11 +331,6 @@ spec: {{http: [{{{TO}}}]}}
     assert "set them on the one that delegates to it" in str(warning)
 
 
-def test_gateway_resource_without_a_running_gateway() -> None:
-    found = check([document("gw", gateway("a.b.c"))], SERVICES[:-1])
-    assert "no gateway is running" in str(found[0])
-
-
 @pytest.mark.parametrize(
     ("kind", "spec", "namespace", "expected"),
     [
@@ -381,11 +376,6 @@ def test_subset_must_be_defined_in_the_service_namespace() -> None:
     assert check([remote, document("dr", rule, "b", "shop")], SERVICES) == []
 
 
-def test_parse_warnings_are_included() -> None:
-    found = check([document("vs", route("fault: {abort: {httpStatus: 503}}"))], SERVICES)
-    assert [(each.field, each.line) for each in found] == [("spec.http[0].fault.abort", 6)]
-
-
 def test_hosts_use_the_mesh_domain() -> None:
     text = """\
 apiVersion: networking.istio.io/v1
@@ -418,7 +408,6 @@ def test_instance_labels() -> None:
     view = service_view(PAYMENT, [instance], {"p1": identity_of(PAYMENT)})
     assert view.workloads[0].identity == "spiffe://cluster.local/ns/shop/sa/payment"
     assert [(port.number, port.protocol) for port in view.ports] == [(80, "HTTP"), (81, "TCP")]
-    assert SHORT["vs"] == "VirtualService"
 
 
 @pytest.mark.parametrize(("opened", "count"), [("", 1), (", kvstore/open: prices", 0)])

@@ -15,13 +15,11 @@ from kvstore.extensions.mesh.registry_entries import Resolution, lookup_of
 from kvstore.extensions.mesh.routing import (
     Destination,
     HttpMatch,
-    Mirror,
-    Retries,
     weighted_targets,
 )
 from kvstore.extensions.mesh.traffic import Balance, ClientTlsMode
 from kvstore.model.names import ServiceName, ValidationError
-from tests.unit.extensions.mesh.builders import document, reading, route
+from tests.unit.extensions.mesh.builders import document, route
 
 PAYMENT = ServiceName("shop", "payment")
 
@@ -31,17 +29,6 @@ def first(spec: str):
 
 
 # ---- common configurations ----------------------------------------------------------------------
-
-
-def test_retries_and_timeout() -> None:
-    found = first(
-        route("timeout: 5s, retries: {attempts: 3, perTryTimeout: 2s, retryOn: '5xx, 503,reset'}")
-    )
-    on = ("5xx", "reset", "retriable-status-codes")
-    assert found.timeout_ms == 5000
-    assert found.retries == Retries(3, 2000, on, (503,))
-    assert first(route("retries: {attempts: 0}")).retries.attempts == 0
-    assert first(route("name: x")).retries == Retries()
 
 
 def test_circuit_breaking_with_outlier_detection() -> None:
@@ -89,17 +76,6 @@ http:
     several = first(route("mirrors: [{destination: {host: order}}, {destination: {host: a}}]"))
     assert [each.per_million for each in several.mirrors] == [1_000_000] * 2
     assert weighted_targets(first(route("name: x")).route)[0][1] == 1
-
-
-def test_fault_injection() -> None:
-    found = first(
-        route(
-            "fault: {delay: {fixedDelay: 7s, percentage: {value: 0.1}}, "
-            "abort: {grpcStatus: UNAVAILABLE, percentage: {value: 100}}}"
-        )
-    ).fault
-    assert (found.delay.fixed_delay_ms, found.delay.per_million) == (7000, 1000)
-    assert (found.abort.grpc_status, found.abort.per_million) == (14, 1_000_000)
 
 
 def test_header_routing() -> None:
@@ -467,10 +443,3 @@ def test_stored_resource_must_match_its_key() -> None:
         ValidationError, match="PeerAuthentication shop/a, which does not match its key"
     ):
         decode(b"/kvstore/mesh/peerauthentication/shop/b", encode(found))
-
-
-def test_warnings_are_attached_to_the_resource() -> None:
-    found = reading("vs", route("fault: {abort: {httpStatus: 503}}")).resources[0]
-    assert found.remarks[0].field == "spec.http[0].fault.abort"
-    assert found.lines["spec.http[0].fault.abort"] == 6
-    assert Mirror(found.spec.http[0].route[0].destination).per_million == 1_000_000

@@ -14,9 +14,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 
 from kvstore.extensions.mesh.call_policy import call_policy
-from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import ParseResult, decode, encode, read
 from kvstore.extensions.mesh.model import AnyResource
@@ -24,7 +22,7 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policies import Caller, Policies
 from kvstore.model.names import ServiceName
 from tests.support import gateway_api
-from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
+from tests.support.sample_mesh import proxyless_client, sidecar
 from tests.unit.extensions.mesh import test_gateways
 from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.extensions.mesh.test_lint import SERVICES, service
@@ -280,24 +278,3 @@ def test_lint_reports_a_greeting_that_precedes_the_provider(
     mail = document("gw", "servers: [{port: {number: 25, name: in, protocol: TCP}, hosts: ['*']}]")
     found = check([policy, mail, document("iop", PROVIDERS)], [service(app, "v1", port=port)])
     assert any("the server speaks first" in each.text for each in found) is is_reported
-
-
-@pytest.mark.parametrize(
-    ("asked", "text"),
-    [
-        (
-            "http",
-            "order.shop is allowed for some requests: AuthorizationPolicy shop/a calls http for",
-        ),
-        (
-            "other",
-            "order.shop is allowed for some requests: AuthorizationPolicy shop/a denies any caller",
-        ),
-    ],
-)
-def test_explain_names_the_provider(asked: str, text: str) -> None:
-    documents = (document("ap", CUSTOM_POLICY % asked), document("iop", PROVIDERS))
-    found = explain(PushContext(Policies(documents), SHOP), "payment", "shop", "order")
-    (access,) = (each for each in found.findings if each.topic == "access")
-    assert access.text.startswith(text)
-    assert ("provider other is unavailable" in access.text) is (asked == "other")

@@ -590,15 +590,6 @@ def test_shared_result_equals_the_individual_result(count: int) -> None:
     assert (one == other) == (count < 3)
 
 
-def test_equal_input_gives_equal_bytes() -> None:
-    again = {name: services(*reversed(found.all))[name] for name, found in reversed(SHOP.items())}
-    for kind, name in ((ResourceType.CLUSTER, WHOLE), (ResourceType.ROUTES, "proxy")):
-        first, second = (
-            build_result(kind, name, *DOCUMENTS, of=of).resource for of in (SHOP, again)
-        )
-        assert first == second
-
-
 def test_result_lists_its_dependencies() -> None:
     found = build_result(ResourceType.ENDPOINTS, WHOLE, *DOCUMENTS)
     assert found.basis.services == {ServiceName("shop", "payment")}

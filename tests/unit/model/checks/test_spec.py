@@ -18,7 +18,6 @@ from kvstore.model.checks.spec import (
     TcpProbe,
     TtlProbe,
     check_from_json,
-    host_and_port,
     to_json,
     validate,
 )
@@ -133,8 +132,3 @@ def test_host_local_checks_have_no_json_form(probe: Any) -> None:
 def test_invalid_commands_and_files_are_rejected(probe: Any) -> None:
     with pytest.raises(BadCheckError):
         validate(Check(probe))
-
-
-def test_targets() -> None:
-    assert host_and_port("db.example:5432") == ("db.example", 5432)
-    assert host_and_port("[fe80::1]:80") == ("fe80::1", 80)

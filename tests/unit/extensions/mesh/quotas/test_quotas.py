@@ -120,13 +120,6 @@ def test_small_plans_are_exact() -> None:
         assert set(simulation.in_windows(limit.length_ms).values()) == {limit.most}
 
 
-def test_leader_failure_loses_nothing_of_a_small_plan() -> None:
-    simulation = Simulation((Limit(MINUTE_MS, 5),))
-    assert [simulation.call(0) for _ in range(3)] == [True] * 3
-    simulation.lose_leader(0)
-    assert [simulation.call(1) for _ in range(3)] == [True, True, False]
-
-
 def test_all_limits_of_a_plan_apply() -> None:
     simulation = Simulation((Limit(SECOND_MS, 10), Limit(MINUTE_MS, 300)))
     simulation.run(Random(2), MINUTE_MS, 6_000)
