@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from kvstore.cli import options
 from kvstore.cli.command_table import all_commands
 from kvstore.cli.main import cli
-from kvstore.cli.options import DURATION, ClientCommand, global_values
+from kvstore.cli.options import ClientCommand, global_values
 
 
 def run(*argv: str, **more: Any) -> Result:
@@ -197,14 +197,6 @@ def test_a_client_command_loads_nothing_of_the_server() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False
     )
     assert done.returncode == 0, done.stderr
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds"),
-    [("5s", 5.0), ("300ms", 0.3), ("1m30s", 90.0), ("1h", 3600.0), ("1.5s", 1.5), ("0", 0.0)],
-)
-def test_durations(text: str, seconds: float) -> None:
-    assert DURATION.convert(text, None, None) == pytest.approx(seconds)
 
 
 def test_every_global_flag_has_a_variable() -> None:

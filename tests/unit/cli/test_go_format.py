@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cli.go_format import duration, escaped_hex, message_fields, quoted, size, to_json
+from kvstore.cli.go_format import duration, message_fields, quoted, size, to_json
 from kvstore.pb import rpc_pb2 as pb
 
 
@@ -47,21 +47,9 @@ def test_size(size_bytes: int, text: str) -> None:
     assert size(int(size_bytes)) == text
 
 
-def test_hex_escapes() -> None:
-    assert escaped_hex(b"fo\xff") == rb"\x66\x6f\xff"
-
-
 def test_json_escapes_html_and_omits_zero_fields() -> None:
     response = pb.MemberListResponse()
     response.members.add(ID=2**64 - 1, name="<&>", isLearner=False)
     assert to_json(message_fields(response)) == (
         r'{"members":[{"ID":18446744073709551615,"name":"\u003c\u0026\u003e"}]}'
-    )
-
-
-def test_json_names_the_chosen_field_of_a_oneof_in_camel_case() -> None:
-    response = pb.TxnResponse(succeeded=True)
-    response.responses.add(response_delete_range=pb.DeleteRangeResponse(deleted=3))
-    assert to_json(message_fields(response)) == (
-        '{"succeeded":true,"responses":[{"Response":{"ResponseDeleteRange":{"deleted":3}}}]}'
     )

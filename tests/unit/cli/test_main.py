@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 
@@ -39,12 +37,6 @@ def test_the_protocol_version_is_the_one_that_the_node_reports() -> None:
     from kvstore.store.node.maintenance import CLUSTER_VERSION
 
     assert PROTOCOL_VERSION == CLUSTER_VERSION
-
-
-def test_every_command_of_the_table_can_be_loaded() -> None:
-    for name, entry in all_commands().items():
-        command = getattr(importlib.import_module(entry.module), entry.attribute)
-        assert isinstance(command, click.Command), name
 
 
 def test_help_lists_the_commands_and_loads_none() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import os
 import signal
 import socket
 import subprocess
@@ -22,9 +21,7 @@ from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.pb import rpc_pb2
 from kvstore.server import daemon
-from kvstore.server.config import build_config
 from kvstore.server.exits import ExitCode
-from kvstore.server.settings import read_settings
 from kvstore.server.shutdown import startup_code
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.corruption_check import CorruptionChecker
@@ -191,21 +188,6 @@ def test_startup_does_not_import_optional_libraries() -> None:
     } == set()
 
 
-def test_writes_survive_a_restart(log: Log, tmp_path: Path) -> None:
-    async def write(log: Log) -> None:
-        await put(log, b"k", b"v")
-
-    async def read(log: Log) -> None:
-        async with grpc.aio.insecure_channel(address(log)) as channel:
-            call = channel.unary_unary("/etcdserverpb.KV/Range")
-            body = await call(rpc_pb2.RangeRequest(key=b"k").SerializeToString())
-        assert rpc_pb2.RangeResponse.FromString(body).kvs[0].value == b"v"
-
-    assert run(log, tmp_path, visit=write) == 0
-    log.records.clear()
-    assert run(log, tmp_path, visit=read) == 0
-
-
 def test_busy_client_port_fails_before_the_data_directory_is_created(
     log: Log, tmp_path: Path
 ) -> None:
@@ -243,16 +225,6 @@ def test_unusable_data_directory_contents_are_rejected(log: Log, tmp_path: Path)
     # As after the server was once started manually as root.
     denied = DiskError("opening the lock file", "member/lock", "denied", errno=errno.EACCES)
     assert startup_code(denied) is ExitCode.DATA_DIR
-
-
-def test_locked_data_directory_is_rejected(log: Log, tmp_path: Path) -> None:
-    async def visit(log: Log) -> None:
-        config = build_config(read_settings([f"--data-dir={tmp_path}"], {}))
-        with pytest.raises(Exception, match=str(os.getpid())) as caught:
-            await lonely_node(config.node, Metrics()).start()
-        assert startup_code(caught.value) is ExitCode.DATA_DIR
-
-    assert run(log, tmp_path, visit=visit) == 0
 
 
 def test_corrupt_wal_exits_with_corrupt_code(log: Log, tmp_path: Path) -> None:

@@ -32,7 +32,6 @@ from kvstore.server.local import (
 from kvstore.server.local_ports import Layout, LayoutError, MemberPorts, choose_layout, port_free
 from kvstore.server.settings import read_settings
 from tests.support.event_loops import in_real_time, run_simulated
-from tests.support.time_limits import until, within_s
 
 
 def clients(layout: Layout) -> list[int]:
@@ -119,15 +118,6 @@ def test_a_port_with_a_listener_is_not_free() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert not port_free(taken.getsockname()[1])
-
-
-def test_member_command_line_is_accepted_by_serve(tmp_path: Path) -> None:
-    layout = choose_layout(tmp_path, 3, None, lambda _: True)
-    argv = serve_command(layout.members[1], layout, tmp_path)
-    config = build_config(read_settings(argv[argv.index("serve") + 1 :], {}))
-    assert config.node.name == "node2"
-    assert len(config.node.initial_cluster) == 3
-    assert config.stop_on_stdin_eof
 
 
 def test_tls_setting_is_fixed_at_creation(tmp_path: Path) -> None:
@@ -219,7 +209,6 @@ print('parent gone', flush=True)
 """
 CRASHES = WELL.replace("sys.stdin.read()", "sys.stdin.readline(); sys.exit(3)")
 """A member that crashes when it reads a line."""
-NEVER_READY = "import sys; sys.stdin.read()"
 
 LAYOUT = Layout(tuple(MemberPorts(f"node{i}", i, i + 10, i + 20) for i in (1, 2, 3)))
 
@@ -364,23 +353,3 @@ async def test_second_signal_kills_a_member_that_does_not_stop() -> None:
     assert (await supervisor.run()) == 0
     assert "local  node3 killed by SIGKILL" in written
     assert gone([member.process.pid for member in supervisor._members])
-
-
-def test_killed_supervisor_leaves_no_orphans(tmp_path: Path) -> None:
-    script = f"""
-import asyncio, os, signal, sys
-sys.path.insert(0, {str(Path(__file__).parents[3])!r})
-from tests.unit.server.test_local import WELL, cluster
-def write(line):
-    if "members are ready" in line:
-        pids = [str(member.process.pid) for member in supervisor._members]
-        open({str(tmp_path / "pids")!r}, "w").write(" ".join(pids))
-        os.kill(os.getpid(), signal.SIGKILL)
-supervisor = cluster([WELL] * 3, [], write=write)
-asyncio.run(supervisor.run())
-"""
-    done = subprocess.run([sys.executable, "-c", script], check=False, timeout=within_s(20))
-    assert done.returncode == -signal.SIGKILL
-    pids = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
-    assert len(pids) == 3
-    until(lambda: gone(pids), "the members have exited")

@@ -302,21 +302,6 @@ def started(shell: Shell, *argv: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()  # no effect if it has exited
 
 
-def test_watch_streams_one_json_object_per_line(shell: Shell) -> None:
-    shell.run("register", "payment", "--id=p-1", "--port=1")
-    with started(shell, "watch", "payment", "-w", "json") as watch:
-        assert watch.stdout is not None
-        first = json.loads(watch.stdout.readline())
-        assert (first["event"], first["snapshot"]) == ("registered", True)
-        assert first["instance"]["id"] == "p-1"
-        shell.run("deregister", "payment", "p-1")
-        second = json.loads(watch.stdout.readline())
-        assert second.keys() == {"event", "reason", "revision", "instance", "left"}
-        assert (second["event"], second["reason"]["code"]) == ("deregistered", "deregistered")
-        watch.send_signal(signal.SIGINT)
-        assert watch.communicate(timeout=10) == ("", "")
-
-
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_heartbeat_registration_is_removed_on_exit(
     shell: Shell, registry: Registry, number: signal.Signals

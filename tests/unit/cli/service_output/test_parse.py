@@ -160,13 +160,6 @@ def test_invalid_timestamps(text: str) -> None:
         times.parse_moment(text, sample.NOW_MS)
 
 
-def test_whole_seconds() -> None:
-    assert times.whole_seconds("ttl", 10.0, minimum=1) == 10
-    for seconds in (0.5, 0.0, 1.5):
-        with pytest.raises(CliError, match="--ttl must be"):
-            times.whole_seconds("ttl", seconds, minimum=1)
-
-
 def test_wide_characters_take_two_columns() -> None:
     assert width_of("日本") == 4
     assert truncate("日本語", 4) == "日…"

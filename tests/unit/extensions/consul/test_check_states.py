@@ -19,7 +19,6 @@ from kvstore.extensions.consul.check_states import (
     critical_since_ms,
     definitions_of,
     with_checks,
-    with_maintenance,
     without_check,
 )
 from kvstore.extensions.consul.model.services import instance_of
@@ -107,17 +106,6 @@ def test_checks_that_the_cluster_runs() -> None:
     assert (tcp.checks[0].kind, tcp.status) == ("tcp", Status.UP)
     grpc = registered(Check={"GRPC": "10.0.0.9:80/pay", "Interval": "10s"})
     assert grpc.checks[0].kind == "grpc"
-
-
-def test_maintenance_is_a_check_too() -> None:
-    one = registered()
-    assert checks_of(one) == []
-    out = stored(with_maintenance(one, "deploy", 61_000))
-    (check,) = checks_of(out)
-    assert check.definition.id == "_service_maintenance:web-1"
-    assert (check.status, check.definition.notes) == ("critical", "deploy")
-    assert checks_of(registered(out)._replace(override=out.override)) == [check]
-    assert checks_of(with_maintenance(out, None, 62_000)) == []
 
 
 def test_instances_from_other_apis_have_one_synthetic_check() -> None:

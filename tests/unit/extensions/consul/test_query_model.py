@@ -1,4 +1,4 @@
-"""Tests prepared query lookup, failover order and selection."""
+"""Tests prepared query lookup, failover order and templates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 from kvstore.extensions.consul.model.prepared_queries import (
     MalformedQueryError,
     Query,
-    QuerySelector,
     failover_order,
     find_query,
     read_query,
@@ -71,30 +70,6 @@ def test_failover_order() -> None:
     assert found(Datacenters=["dc9", "dc2", "dc3"]) == ["dc2", "dc3"]
     assert found(NearestN=1, Datacenters=["dc2", "dc3"]) == ["dc3", "dc2"]
     assert found(Targets=[{"Datacenter": "dc4"}, {"Peer": "x"}, 5]) == ["dc4"]
-
-
-@pytest.mark.parametrize(
-    ("fields", "taken"),
-    [
-        ({}, True),
-        ({"OnlyPassing": True}, False),
-        ({"OnlyPassing": True, "IgnoreCheckIDs": ["slow"]}, True),
-        ({"Tags": ["V1", "!blue"]}, True),
-        ({"Tags": ["!v1"]}, False),
-        ({"ServiceMeta": {"a": "1"}, "NodeMeta": {"rack": "r1"}}, True),
-        ({"NodeMeta": {"rack": "r2"}}, False),
-    ],
-)
-def test_instance_selection(fields: dict[str, Any], taken: bool) -> None:
-    requested = QuerySelector(query("q", **fields)["Service"])
-    states = (("alive", "passing"), ("slow", "warning"))
-    taken_by = (
-        all(requested.accepts_state(state, id_) for id_, state in states),
-        requested.accepts_tags(["v1"]),
-        requested.accepts_meta({"a": "1", "b": "2"}),
-        requested.accepts_node_meta({"rack": "r1"}),
-    )
-    assert all(taken_by) is taken
 
 
 @pytest.mark.parametrize("field", ["Tags", "IgnoreCheckIDs"])

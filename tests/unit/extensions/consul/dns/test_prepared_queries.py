@@ -155,6 +155,7 @@ async def test_dns_and_http_select_the_same_instances(tmp_path: Path) -> None:
                 ({"Tags": ["V1", "!blue"]}, "1"),
                 ({"ServiceMeta": {"of": "w2"}}, "2"),
                 ({"NodeMeta": {"rack": "r1"}}, "4"),
+                ({"NodeMeta": {"rack": "r2"}}, ""),
                 ({"IgnoreCheckIDs": ["c3"]}, "1234"),
                 ({"IgnoreCheckIDs": ["c2"], "OnlyPassing": True}, "124"),
             )
