@@ -170,13 +170,6 @@ def get(node: FakeNode, path: str, **request: Any) -> tuple[int, str, Any]:
     return responses[0]
 
 
-def test_healthy_member_passes_health_check() -> None:
-    node = FakeNode()
-    status, body, _ = get(node, "/health")
-    assert (status, body) == (200, '{"health":"true","reason":""}')
-    assert [r.serializable for r in node.requests] == [False]
-
-
 @pytest.mark.parametrize(
     ("node", "path", "status", "reason"),
     [

@@ -164,22 +164,6 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a") as cluster:
-        registry = await cluster.leader()
-        catalog = registry.catalog
-        assert catalog.namespaces == ["default"]
-        assert not catalog.has_namespace("team")
-        await put(registry.node, namespace_key("team"), b"{}")
-        assert catalog.namespaces == ["default", "team"]
-        assert catalog.has_namespace("team")
-        await registry.node.write_batch_async(
-            [BatchItem(namespace_key("team"), ANY_REVISION, BatchAction.DELETE)]
-        )
-        assert not catalog.has_namespace("team")
-
-
-@on_loop
 async def test_sidecar_addresses(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()

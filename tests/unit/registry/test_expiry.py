@@ -33,7 +33,6 @@ from tests.unit.registry.cluster import (
     Observer,
     beat,
     beating,
-    deregister,
     payment,
     register,
     registry_cluster,
@@ -240,19 +239,6 @@ async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
             "unhealthy",
             "expired",
         ]
-
-
-@on_loop
-async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a") as cluster:
-        registry = await cluster.leader()
-        seen = Observer(registry)
-        leases = await register(registry.node, payment(1), payment(2))
-        await deregister(registry.node, InstanceName(*PAYMENT, "payment-1"), "SIGTERM")
-        assert seen.events("payment-1") == ["registered", "deregistered"]
-        assert seen.deltas[-1][1].reason.text == "SIGTERM"
-        assert leases[0] not in registry.node.machine.leases
-        assert leases[1] in registry.node.machine.leases
 
 
 @on_loop

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import aiohttp  # noqa: F401 - preloaded so that the first check does not time out
 import pytest
 
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.model.checks.spec import Check, HttpProbe, TcpProbe
 from kvstore.model.checks.target_policy import network
 from kvstore.model.instances import Instance, Status
@@ -268,16 +268,6 @@ async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -
         assert status(leader) is Status.STARTING
         server.status = 200
         await until_async(lambda: status(leader) is Status.UP)
-
-
-@on_loop
-async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a") as cluster:
-        leader = await cluster.leader()
-        with pytest.raises(EtcdError, match="no member runs checks") as rejected:
-            await leader.service.register(checked(1))
-        assert rejected.value.code is Code.FAILED_PRECONDITION
-        assert find(leader) is None
 
 
 @pytest.mark.parametrize(

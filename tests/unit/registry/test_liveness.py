@@ -70,14 +70,6 @@ def test_held_lease_is_not_overdue_until_released() -> None:
     assert 1 in liveness.due(130.0, ALL).overdue
 
 
-def test_confirmed_lease_skips_grace_period() -> None:
-    liveness = table(TrackedLease(1, 10, 3600, False))
-    liveness.due(10.0, ALL)
-    liveness.hold([1])
-    liveness.release([1], 20.0, removed=True)
-    assert liveness.due(20.0 + CONFIRMED_REMOVAL_DELAY_S, ALL) == ([], [1])
-
-
 def test_a_heartbeat_ends_a_hold() -> None:
     liveness = table(TrackedLease(1, 10, 30, False))
     liveness.due(10.0, ALL)

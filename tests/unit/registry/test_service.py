@@ -211,7 +211,7 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
         assert service.node.revision == revision
         assert await keep_alive(service.node, foreign) == 60
         await service.deregister(ONE)
-        assert await service.heartbeat_async([one.lease], [ONE]) == [0, 0]
+        assert await service.heartbeat_async([one.lease, two.lease], [ONE]) == [0, 20, 0]
 
 
 @on_loop

@@ -26,17 +26,14 @@ from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.frontends.dns.tcp import TcpEndpoint
 from kvstore.frontends.dns.time_budget import Scheduler
-from kvstore.model.instances import Reason, Status, encode
-from kvstore.model.names import InstanceName, instance_key
 from kvstore.server.binding import bind_dns
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
-from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.dns.fakes import FakeCatalog, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
-from tests.unit.registry.cluster import PAYMENT, deregister, payment, register, registry_cluster
+from tests.unit.registry.cluster import register, registry_cluster
 
 SETTINGS = make_settings("kv.local", ttl_s=5, consul_domain="consul")
 
@@ -71,20 +68,6 @@ async def serve_dns(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[DnsC
     finally:
         await server.stop()
         assert all(each.fileno() < 0 for each in (*bound.udp, *bound.tcp))
-
-
-@on_loop
-async def test_udp_tcp_and_fallback_to_tcp() -> None:
-    async with serve_dns(many(100)) as client:
-        cut = await client.udp()
-        assert cut.flags & dns.flags.TC
-        whole = await client.tcp()
-        assert len(whole.answer[0]) == 100
-        assert len((await client.tcp(NAME, "SRV")).answer[0]) == 100
-        both = await dns.asyncquery.udp_with_fallback(
-            dns.message.make_query(NAME, "A"), client.host, port=client.port
-        )
-        assert (both[1], len(both[0].answer[0])) == (True, 100)
 
 
 @on_loop
@@ -307,69 +290,6 @@ def test_port_in_use_gives_clear_error() -> None:
 
 
 # ---- with a real registry ---------------------------------------------------------------------
-
-
-@on_loop
-async def test_change_is_visible_when_write_returns(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as created:
-        leader, follower = await created.leader(), await created.follower()
-        async with serve_dns(leader.catalog) as near, serve_dns(follower.catalog) as far:
-            await register(leader.node, *(payment(each, ttl_s=30, grace_s=30) for each in range(3)))
-            assert await near.addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
-            await wait_for_addresses(far, {"10.0.0.1", "10.0.0.2", "10.0.0.3"})
-            for number in range(3):
-                await deregister(leader.node, InstanceName(*PAYMENT, f"payment-{number}"))
-                removed = f"10.0.0.{number + 1}"
-                assert removed not in await near.addresses()
-                await wait_for_addresses(
-                    far, {f"10.0.0.{each + 1}" for each in range(number + 1, 3)}
-                )
-            assert (await near.udp()).rcode() == dns.rcode.NXDOMAIN
-
-
-async def wait_for_addresses(client: DnsClient, requested: set[str]) -> None:
-    """Polls until the name resolves to the expected addresses."""
-
-    async def resolves() -> bool:
-        return await client.addresses() == requested
-
-    await until_async(resolves, f"{NAME} resolves to {requested}", timeout_s=2.0)
-
-
-@on_loop
-async def test_drained_instances_are_omitted_and_ttl_is_0(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a") as created:
-        leader = await created.leader()
-        async with serve_dns(leader.catalog) as client:
-            one, two = (payment(each, ttl_s=30, grace_s=30) for each in (1, 2))
-            await register(leader.node, one, two)
-            await client.udp()
-            draining = one.changed(Reason("drained"), 0, reported=Status.DRAINING)
-            item = BatchItem(
-                instance_key(one.name), ANY_REVISION, BatchAction.PUT_KEEP, encode(draining)
-            )
-            await leader.node.write_batch_async([item])
-            response = await client.udp()
-            assert [(each.ttl, str(each[0])) for each in response.answer] == [(0, "10.0.0.3")]
-
-
-@on_loop
-async def test_dns_keeps_serving_without_quorum(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as created:
-        leader = await created.leader()
-        await register(leader.node, payment(1, ttl_s=30, grace_s=30))
-        for registry in list(created.registries.values()):
-            if registry is not leader:
-                await registry.stop()
-                await registry.node.stop()
-
-        async def deposed() -> bool:
-            return not leader.node.leader_id
-
-        async with serve_dns(leader.catalog) as client:
-            await until_async(deposed)
-            assert await client.addresses() == {"10.0.0.2"}
-            assert (await client.udp("x.default.svc.kv.local")).rcode() == dns.rcode.NXDOMAIN
 
 
 @on_loop

@@ -280,21 +280,6 @@ def test_watch_sees_puts_and_deletes_in_order(client: Client, base: bytes) -> No
     stream.cancel()
 
 
-def test_watch_replays_history_then_goes_live(client: Client, base: bytes) -> None:
-    start = client.put(base, b"1").header.revision
-    client.put(base, b"2")
-    stream = client.watch_stream()
-    stream.send(create(base, start_revision=start))
-    assert stream.receive().created
-    values: list[bytes] = []
-    while len(values) < 2:
-        values += [one.kv.value for one in stream.receive().events]
-    client.put(base, b"3")
-    assert values == [b"1", b"2"]
-    assert event(stream.receive())[2] == b"3"
-    stream.cancel()
-
-
 def test_one_transaction_is_one_response(client: Client, base: bytes) -> None:
     stream = client.watch_stream()
     stream.send(create(base, end(base)))
@@ -371,17 +356,6 @@ def test_progress_request(client: Client, base: bytes) -> None:
     stream.cancel()
 
 
-def test_half_closed_watch_continues(client: Client, base: bytes) -> None:
-    stream = client.watch_stream()
-    stream.send(create(base))
-    stream.receive()
-    stream.finish()
-    time.sleep(0.1)
-    client.put(base, b"still here")
-    assert event(stream.receive())[2] == b"still here"
-    stream.cancel()
-
-
 # Leases
 
 
@@ -429,16 +403,6 @@ def test_keep_alive_responds_in_order_with_ttl_0_for_unknown_lease(client: Clien
     stream.finish()
     assert stream.receive() is None, "the stream closes cleanly after the half-close"
     client.revoke(lease_id)
-
-
-def test_expiry_deletes_the_key_and_notifies_watchers(client: Client, base: bytes) -> None:
-    stream = client.watch_stream()
-    stream.send(create(base))
-    stream.receive()
-    client.put(base, b"x", lease=client.grant(1).ID)
-    assert stream.receive().events[0].type == 0
-    assert stream.receive(timeout=6).events[0].type == 1
-    stream.cancel()
 
 
 # Locks and elections

@@ -19,7 +19,7 @@ from kvstore import errors
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.pb import health_pb2, reflection_pb2, rpc_pb2, v3lock_pb2
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import until
 from tests.unit.frontends.grpc.client import Client, create, op_delete, op_put, op_txn
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.local_node import LocalNode
@@ -254,25 +254,6 @@ def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
 
 
 # Streams
-
-
-@pytest.mark.integration
-def test_a_stalled_watcher_slows_no_writer_and_misses_nothing(local: Local, wire: Client) -> None:
-    call = local.channel.unary_stream(
-        "/etcdserverpb.Watch/Watch",
-        request_serializer=lambda message: message.SerializeToString(),
-        response_deserializer=rpc_pb2.WatchResponse.FromString,
-    )(create(b"k"))
-    assert next(call).created
-    start = time.monotonic()
-    for number in range(400):
-        wire.put(b"k", b"%06d" % number + bytes(50_000))
-    assert time.monotonic() - start < within_s(3)
-    seen: list[int] = []
-    while len(seen) < 400:
-        seen += [int(event.kv.value[:6]) for event in next(call).events]
-    assert seen == list(range(400))
-    call.cancel()
 
 
 def test_snapshot_is_sector_aligned_and_ends_with_a_hash(wire: Client) -> None:

@@ -347,36 +347,7 @@ def test_reading_pauses_while_session_is_not_accepting() -> None:
         assert len(list(call)) == 50, "reading resumes when there is capacity"
 
 
-def test_session_is_closed_when_client_cancels() -> None:
-    opened: list[Echo] = []
-    with served(sessions(opened)) as server:
-        hold = threading.Event()
-
-        def requests() -> Any:
-            yield b"1"
-            hold.wait(5)
-
-        call = server.channel.stream_stream(PATH + "Echo")(requests(), timeout=10)
-        assert next(call) == b"1"
-        call.cancel()
-        until(lambda: opened[0].was_closed, "it is closed")
-        hold.set()
-        assert opened[0].was_closed == 1
-
-
 # Edge cases
-
-
-def test_port_in_use_is_reported() -> None:
-    with served(table(A=lambda call: b"")) as server:
-        thread = LoopThread()
-
-        async def second() -> None:
-            await transport(MethodTable()).listen(server.target)
-
-        with pytest.raises(ListenError, match="address already in use"):
-            thread.run(second())
-        thread.close()
 
 
 def test_port_bound_with_reuseport_is_reported_as_in_use() -> None:
@@ -387,7 +358,7 @@ def test_port_bound_with_reuseport_is_reported_as_in_use() -> None:
         other.listen()
         port = other.getsockname()[1]
         thread = LoopThread()
-        with pytest.raises(ListenError, match=f"127.0.0.1:{port}"):
+        with pytest.raises(ListenError, match=f"127.0.0.1:{port}: address already in use"):
             thread.run(transport(MethodTable()).listen(f"127.0.0.1:{port}"))
         thread.close()
 

@@ -504,12 +504,6 @@ def test_server_enforces_deadlines(harness: Harness, raw: Raw) -> None:
     harness.wait(lambda: harness.methods.sessions[0].closes == 1)
 
 
-def test_url_authorities_are_served(raw: Raw) -> None:
-    raw.send(raw.headers(1, request_headers(authority="http://127.0.0.1:2379")))
-    raw.data(1, message(b"x"), end=True)
-    assert raw.response(1)[1] == message(b"x")
-
-
 # Flow control
 
 

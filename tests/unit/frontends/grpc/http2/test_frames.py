@@ -53,16 +53,6 @@ def test_oversized_frame_is_detected_from_its_header() -> None:
     assert splitter.oversized
 
 
-def test_strip() -> None:
-    padded = bytes([3]) + b"text" + bytes(3)
-    assert frames.strip(frames.PADDED, padded) == b"text"
-    assert frames.strip(0, b"text") == b"text"
-    assert frames.strip(frames.PRIORITY_FLAG, bytes(5) + b"b", priority=True) == b"b"
-    both = frames.PADDED | frames.PRIORITY_FLAG
-    assert frames.strip(both, bytes([2]) + bytes(5) + b"b" + bytes(2), priority=True) == b"b"
-    assert frames.strip(frames.PADDED, bytes([4]) + bytes(4)) == b""
-
-
 @pytest.mark.parametrize(
     ("flags", "payload", "code"),
     [

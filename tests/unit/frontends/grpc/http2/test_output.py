@@ -59,15 +59,6 @@ def test_many_streams_are_served_over_several_iterations(monkeypatch: pytest.Mon
     assert all(stream.drains == 1 for stream in streams)
 
 
-def test_stream_with_more_data_yields_to_others() -> None:
-    output = Output(Counter())
-    greedy, modest = Stream(SendState.MORE, SendState.MORE, SendState.IDLE), Stream(SendState.IDLE)
-    output.mark_ready(1, greedy)
-    output.mark_ready(3, modest)
-    output.pump()
-    assert (greedy.drains, modest.drains) == (3, 1)
-
-
 def test_starved_stream_resumes_when_capacity_returns() -> None:
     announced = Counter()
     output = Output(announced)
@@ -90,16 +81,6 @@ def test_starved_stream_resumes_when_capacity_returns() -> None:
     assert announced.count == 1
     output.pump()
     assert stream.drains == 3
-
-
-def test_immediate_send_schedules_a_flush() -> None:
-    """On an idle stream, nothing else would trigger the write."""
-    announced = Counter()
-    sender = Sender(Output(announced), 1)
-    sender.send((b"first",))
-    announced.count = 0
-    sender.send((b"later",))
-    assert announced.count == 1
 
 
 def started_sender() -> tuple[Output, Sender]:

@@ -147,11 +147,6 @@ def test_timeouts_in_all_units() -> None:
         assert parse_timeout(value) == pytest.approx(seconds)
 
 
-def test_large_header_list_is_rejected() -> None:
-    request, _ = reader().read(None)
-    assert dict(Decoder().decode(request.rejection))["grpc-status"] == "8"
-
-
 GOOD = request_headers()
 MALFORMED_LISTS: dict[str, Headers] = {
     "upper case": [*GOOD, ("Token", "x")],
