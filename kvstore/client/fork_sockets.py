@@ -20,6 +20,8 @@ __all__ = ("Placeholder", "grpc_sockets", "ignore_system_errors")
 _WAKEUP_EVENTS = "80000019"
 _SOCKET_EVENTS = "8000001d"
 _EPOLL_ENTRY = r"tfd: +(\d+) events: +(\w+) .* ino:(\w+)"
+_TCP_NOTSENT_LOWAT = 25
+"""Linux's value. Python builds for old C libraries, such as conda-forge's, lack the constant."""
 
 
 @contextmanager
@@ -96,7 +98,7 @@ class Placeholder:
             size = real.getsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF)
             real.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF, size // 2)  # Linux doubles it
         elif real.getsockopt(_socket.SOL_SOCKET, _socket.SO_PROTOCOL) == _socket.IPPROTO_TCP:
-            option = _socket.IPPROTO_TCP, _socket.TCP_NOTSENT_LOWAT
+            option = _socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT
             real.setsockopt(*option, real.getsockopt(*option))
         # If the send buffer is full, the kernel only reports free space after a poll.
         poller = select.poll()

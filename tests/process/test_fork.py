@@ -649,6 +649,12 @@ check_parent()
     run(OPEN_EVERYTHING + script)
 
 
+def test_python_built_for_an_old_c_library(run: Run) -> None:
+    script = "succeeds(fork(use_client))\ncheck_parent()"
+    first = "import _socket; vars(_socket).pop('TCP_NOTSENT_LOWAT', None)"
+    run(OPEN_EVERYTHING + script, first=first)
+
+
 def test_gevent(run: Run) -> None:
     script = "succeeds(fork(use_client))\ncheck_parent()"
     run(OPEN_EVERYTHING + script, first="from gevent import monkey; monkey.patch_all()")
