@@ -194,8 +194,8 @@ class _Channel:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._core, name)
 
-    def segregated_call(self, *args: Any) -> _Call:
-        return _Call(self._core.segregated_call(*args))
+    def segregated_call(self, *args: Any, **kwargs: Any) -> _Call:
+        return _Call(self._core.segregated_call(*args, **kwargs))
 
 
 class _Call:
@@ -590,7 +590,9 @@ def _unwrapped(channel: Any) -> Any:
     """Returns grpcio's blocking channel, which interceptors may wrap, or None if there is none."""
     while channel is not None and not hasattr(channel, "_call_state"):
         channel = getattr(channel, "_channel", None)
-    return channel
+    # A later version of grpcio may rename these private attributes.
+    is_known = hasattr(channel, "_channel") and hasattr(channel._call_state, "managed_calls")
+    return channel if is_known else None
 
 
 def _values(objects: weakref.WeakValueDictionary[int, Any]) -> list[Any]:

@@ -655,6 +655,20 @@ def test_python_built_for_an_old_c_library(run: Run) -> None:
     run(OPEN_EVERYTHING + script, first=first)
 
 
+@pytest.mark.parametrize("name", ["_channel", "managed_calls"])
+def test_grpcio_renames_a_private_attribute(run: Run, name: str) -> None:
+    script = rf"""
+import grpc._channel, inspect, re
+exec(re.sub(r"\.{name}\b", ".renamed", inspect.getsource(grpc._channel)), vars(grpc._channel))
+forks.FORK_WAIT_S = 0.01  # without a tracked channel, the fork waits for gRPC to stop
+with Client(ENDPOINT) as client:
+    client.put(NAME, "v")
+    succeeds(fork(int))
+    assert client.get(NAME).version == 1
+"""
+    run(script)
+
+
 def test_gevent(run: Run) -> None:
     script = "succeeds(fork(use_client))\ncheck_parent()"
     run(OPEN_EVERYTHING + script, first="from gevent import monkey; monkey.patch_all()")
