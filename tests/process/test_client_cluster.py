@@ -210,6 +210,8 @@ def test_watch_fails_over_from_a_frozen_member(cluster: Cluster, client: Client)
 def test_without_a_quorum(cluster: Cluster, client: Client) -> None:
     client.put("k", "v")
     alive = cluster.servers[2]
+    with Client(alive.endpoint) as alone:
+        assert alone.get("k"), "a linearizable read waits until this member has applied the write"
     for each in cluster.servers[:2]:
         each.kill()
     try:
@@ -220,8 +222,9 @@ def test_without_a_quorum(cluster: Cluster, client: Client) -> None:
             with pytest.raises(KvError) as caught:
                 alone.put("k", "w", timeout=0.5)
             assert caught.value.outcome is Outcome.UNKNOWN
+            # A watch that opens during the first election timeout fails later.
             with pytest.raises(NoLeaderError):
-                alone.watch("k", require_leader=True, timeout=within_s(5))
+                alone.watch("k", require_leader=True, timeout=within_s(5)).get(within_s(30))
             assert not alone.health(timeout=0.5).healthy
     finally:
         for each in cluster.servers[:2]:

@@ -68,6 +68,7 @@ def test_one_of_three_members_remains(tmp_path: Path, stop: str) -> None:
         gone = [server for server in cluster.servers if server is not left]
         with Rpc(left.endpoint) as rpc, grpc.insecure_channel(left.endpoint) as channel:
             rpc.put("k", "v")
+            assert rpc.get("k") == b"v", "this member has applied the write"
             watch = Client(channel).watch_stream()
             watch.send(create(b"k"))
             assert watch.receive().created
