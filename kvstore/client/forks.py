@@ -25,7 +25,7 @@ import time
 import weakref
 from _queue import SimpleQueue
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache, partial
 from operator import methodcaller
 from types import FrameType
@@ -57,6 +57,9 @@ _STALLED_WAITS = 6
 _ATTEMPTS = 20
 """How often a hook starts over after an exception."""
 _WAKEUP = object()
+_HEADERS_SENT = object()
+_READY = 2
+"""The connectivity state of a connected channel."""
 _SPARE_THREADS = 20
 """More than gRPC's fork handlers start in the child: up to 16 workers and their supervisor."""
 
@@ -84,7 +87,6 @@ _forking: dict[None, _Fork] = {}
 """The fork in progress. `setdefault` acts as a lock that also works with greenlets."""
 _channels: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 _aio_channels: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-_stream_locks: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 _locks: weakref.WeakSet[Any] = weakref.WeakSet()
 _started: set[str] = set()
 """The parts of gRPC that channels have started since a fork last waited for them to stop."""
@@ -142,7 +144,7 @@ def track_channel(channel: T) -> T:
     elif inner := _unwrapped(channel):
         _channels[id(channel)] = inner
         if not isinstance(inner._channel, _Channel):
-            inner._channel = _Channel(inner._channel)
+            inner._channel = inner._call_state.channel = _Channel(inner._channel)
     return channel
 
 
@@ -153,9 +155,9 @@ def untrack_channel(channel: object) -> None:
 
 
 def track_stream(call: T) -> T:
-    """Makes forks hold the lock under which grpcio starts a blocking stream's reads and writes."""
+    """Makes a child release the lock that a thread holds while `_Stream` delays it."""
     if lock := getattr(getattr(call, "_state", None), "condition", None):
-        _stream_locks[id(lock)] = lock
+        reset_in_child(lock)
     return call
 
 
@@ -185,8 +187,8 @@ def install_hooks() -> None:
         os.register_at_fork(before=_before, after_in_parent=after, after_in_child=after)
 
 
-class _Channel:
-    """Wraps the core of a blocking channel, so that forks can pause its blocking calls."""
+class _Wrapper:
+    """Takes the place of an object of gRPC's core."""
 
     def __init__(self, core: Any) -> None:
         self._core = core
@@ -194,23 +196,58 @@ class _Channel:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._core, name)
 
-    def segregated_call(self, *args: Any, **kwargs: Any) -> _Call:
-        return _Call(self._core.segregated_call(*args, **kwargs))
+
+class _Channel(_Wrapper):
+    """Wraps a blocking channel, so that forks can pause its calls."""
+
+    def segregated_call(self, *args: Any) -> _Call:
+        """Starts a blocking call. gRPC gets a unary request only when it has a connection for it.
+
+        gRPC also connects in a child, and would send a queued request a second time.
+        """
+        batches = args[6]
+        if len(batches) > 1 or self._core.check_connectivity_state(False) == _READY:
+            return _Call(self._core.segregated_call(*args))
+        (((headers, message, end, *receiving), tag),) = batches
+        batches = (((headers,), _HEADERS_SENT), (tuple(receiving), tag))
+        return _Call(self._core.segregated_call(*args[:6], batches, *args[7:]), (message, end))
+
+    def integrated_call(self, *args: Any) -> _Stream:
+        return _Stream(self._core.integrated_call(*args))
+
+    def cancel_calls_on_fork(self, *_: Any) -> None:
+        """Does nothing. With fork support on, a child would wait forever for paused calls."""
 
 
-class _Call:
+class _Stream(_Wrapper):
+    """Wraps a non-blocking call, whose reads and writes a fork delays."""
+
+    def operate(self, *args: Any) -> Any:
+        return self._between_forks(self._core.operate, args)
+
+    def cancel(self, *args: Any) -> Any:
+        return self._between_forks(self._core.cancel, args)
+
+    def _between_forks(self, method: Callable[..., T], args: tuple[Any, ...]) -> T:
+        # Until it is paused, the channel's thread needs the lock that the caller holds.
+        with no_fork(wait=False):
+            if (fork := _forking.get(None)) and fork.channels_paused:
+                yield_to_fork()
+            return method(*args)
+
+
+class _Call(_Wrapper):
     """Wraps a blocking call, whose thread a fork can bring out of gRPC without canceling it."""
 
-    def __init__(self, core: Any) -> None:
-        self._core = core
+    def __init__(self, core: Any, withheld: tuple[Any, ...] = ()) -> None:
+        super().__init__(core)
+        self._withheld = withheld
         self._lock = threading.Lock()
-        self._wakeups = 0
+        self._wakeups = 1 if withheld else 0
+        """The number of pending events that are not for grpcio."""
         self._events: list[Any] = []
         self.thread = threading.get_ident()
         self.started = time.monotonic()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._core, name)
 
     def wake(self) -> None:
         """Starts an empty batch of operations, which completes immediately."""
@@ -228,9 +265,12 @@ class _Call:
                     event = self._core.next_event()
                 finally:
                     _waiting.discard(self)
+                is_own = event.tag in (_WAKEUP, _HEADERS_SENT)
                 with self._lock:
-                    wakeups = self._wakeups = self._wakeups - (event.tag is _WAKEUP)
-                if event.tag is _WAKEUP:
+                    if event.tag is _HEADERS_SENT:
+                        self._wakeups += self._core.operate(self._withheld, _WAKEUP)
+                    wakeups = self._wakeups = self._wakeups - is_own
+                if is_own:
                     yield_to_fork()
                 else:
                     self._events.append(event)
@@ -246,12 +286,11 @@ class _Fork:
         """Why the child cannot use gRPC, or "" if it can."""
         self.aio_running = False
         self.abandoned = False
+        self.channels_paused = False
         self._ending = False
         self._woken: set[_Call] = set()
         self._requested: set[int] = set()
         self._paused: set[int] = set()
-        self._wanted_locks: list[Any] = []
-        self._held_locks: list[Any] = []
         self._spares: SimpleQueue[None] | None = None
         self._placeholders: dict[int, Placeholder] = {}
 
@@ -280,12 +319,8 @@ class _Fork:
             del _forking[None]
 
     def release(self) -> None:
-        """Releases the file descriptors and locks that both processes hold after the fork."""
+        """Releases the file descriptors that both processes hold after the fork."""
         self._each_placeholder(Placeholder.close)
-        self._held_locks.clear()
-        for lock in self._wanted_locks:
-            if lock._is_owned():
-                lock.release()
 
     def is_over(self) -> bool:
         """Returns whether other threads may use gRPC again."""
@@ -295,9 +330,6 @@ class _Fork:
         """Lets the other threads continue, because a signal handler may be waiting for them."""
         self.abandoned = True
         self._each_placeholder(Placeholder.remove)
-        with suppress(IndexError):
-            while True:
-                self._held_locks.pop()._release_save()
 
     @contextmanager
     def connections_exposed(self) -> Iterator[None]:
@@ -321,8 +353,8 @@ class _Fork:
         self.aio_running = _aio_running()
         fork_support = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower()
         # With fork support on, grpcio's own hook has already paused the threads.
-        at_rest = (fork_support in _ON or _wait(self._pause_channels)) and self._hold_streams()
-        if at_rest and not _overdue:
+        self.channels_paused = fork_support in _ON or _wait(self._pause_channels)
+        if self.channels_paused and not _overdue and _wait(self._pause_calls):
             self.problem = ""
         in_use = bool(_channels) or self.aio_running
         if fork_support in _OFF:
@@ -371,15 +403,6 @@ class _Fork:
             channel.unary_unary("/kvstore/Fork").future(b"", timeout=-1).add_done_callback(block)
         except (ValueError, RuntimeError):  # the channel is being closed, or has no thread
             self._requested.discard(key)
-
-    def _hold_streams(self) -> bool:
-        for lock in _values(_stream_locks):
-            if not lock._is_owned():
-                self._wanted_locks.append(lock)
-                if not _wait(partial(_own, lock)):
-                    return False
-                self._held_locks.append(lock)
-        return True
 
     def _start_spare_threads(self) -> None:
         """Protects the stacks of threads that remain inside gRPC, such as grpc.aio's poller.
@@ -491,10 +514,6 @@ def _run_without_signals(work: Callable[[], None]) -> None:
         work()
 
 
-def _own(lock: Any) -> bool:
-    return bool(lock._is_owned() or lock.acquire(False))
-
-
 def _start_idle_threads(stop: SimpleQueue[None], ids: list[list[int]]) -> None:
     """Starts native threads. For each, adds a list to `ids` in which it stores its ID."""
     start = _thread.start_new_thread
@@ -523,9 +542,11 @@ def _in_child() -> None:
                 lock.release()
             else:
                 lock._at_fork_reinit()
+    elif _channels:
+        _skip_destructors_at_exit()
     for threads in (_busy, _held_back, _waiting, _overdue):
         threads.clear()
-    for inherited in (_started, _channels, _aio_channels, _stream_locks):
+    for inherited in (_started, _channels, _aio_channels):
         inherited.clear()
     if fork := _forking.get(None):
         fork.release()
@@ -536,6 +557,15 @@ def _in_child() -> None:
             _retain_aio()
     _forking.clear()
     _Hook.pid = os.getpid()
+
+
+def _skip_destructors_at_exit() -> None:
+    """Keeps a child from waiting at its exit for the thread in which grpcio starts greenlets."""
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # other C libraries than glibc do not wait
+        libc.on_exit(libc._exit, None)
 
 
 def _retain_aio() -> None:

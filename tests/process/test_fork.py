@@ -383,6 +383,29 @@ assert not any(each.name == "kvstore-close" for each in threading.enumerate())
     run(script, times)
 
 
+@TIMES
+def test_child_does_not_send_a_queued_request(run: Run, times: int) -> None:
+    script = """
+def work():
+    use_client()
+    time.sleep(0.2)  # lets gRPC try the next address
+
+for number in range(TIMES):
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+        addresses = f"ipv4:127.0.0.1:{silent.getsockname()[1]},{ENDPOINT}"
+        options = [("grpc.min_reconnect_backoff_ms", 100_000)]
+        with forks.track_channel(grpc.insecure_channel(addresses, options)) as channel:
+            request = PutRequest(key=NAME.encode()).SerializeToString()
+            put = pool.submit(channel.unary_unary("/etcdserverpb.KV/Put"), request, timeout=100)
+            with silent.accept()[0]:
+                succeeds(fork(work))
+            assert put.result()
+with Client(ENDPOINT) as client:
+    assert client.get(NAME).version == TIMES
+"""
+    run("import grpc\nfrom kvstore.pb.rpc_pb2 import PutRequest" + script, times)
+
+
 def test_grpc_can_neither_read_nor_write_during_a_fork(run: Run) -> None:
     script = """
 client, others = Client(ENDPOINT), sockets()
@@ -627,7 +650,17 @@ succeeds(fork(use_client))
 
 
 def test_fork_support_turned_on(run: Run) -> None:
-    script = "succeeds(fork(use_both_clients, normal_exit=True))\ncheck_parent()"
+    script = """
+succeeds(fork(use_both_clients, normal_exit=True))
+check_parent()
+with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+    endpoints = [f"127.0.0.1:{silent.getsockname()[1]}", ENDPOINT]
+    with Client(endpoints, shuffle=False, timeout=100, connect_timeout=100) as slow:
+        read = pool.submit(slow.get, NAME)
+        with silent.accept()[0]:
+            succeeds(fork(use_client))
+        assert read.result()
+"""
     run(OPEN_EVERYTHING + script, GRPC_ENABLE_FORK_SUPPORT="1")
 
 
@@ -670,7 +703,7 @@ with Client(ENDPOINT) as client:
 
 
 def test_gevent(run: Run) -> None:
-    script = "succeeds(fork(use_client))\ncheck_parent()"
+    script = "succeeds(fork(use_client, normal_exit=True))\ncheck_parent()"
     run(OPEN_EVERYTHING + script, first="from gevent import monkey; monkey.patch_all()")
 
 
