@@ -39,6 +39,10 @@ class Config:
     votes_from_term: int = 0
     """The node votes only for candidates whose last entry has at least this term. Set it if the
     node may have lost its log: all such candidates have every entry that it helped to commit."""
+    repair_term: int = 0
+    """Set it if the node has lost its log: a term above all in which it voted or acknowledged
+    entries. The node then starts in at least that term, and is part of no quorum until it has an
+    entry of that term or a later one (docs/internals/repair.md)."""
     random: Callable[[int], int] = field(kw_only=True)
 
     def __post_init__(self) -> None:

@@ -109,6 +109,11 @@ def _enter_higher_term(state: State, message: Message) -> bool:
             return not state.has_active_leader()
         case PreVoteReply(granted=True):
             return True
+        case TimeoutNow() if state.role is Role.LEADER:
+            # A node has lost its log. A new term discards what it had acknowledged.
+            state.become_follower(message.term, NO_NODE)
+            election.campaign(state, forced=True)
+            return False
         case RequestVote(forced=False) if state.has_active_leader():
             return False
         case Append() | CommitNotice() | Heartbeat() | InstallSnapshot():
@@ -132,7 +137,10 @@ def _reply_to_lower_term(state: State, message: Message) -> None:
     sender = message.sender
     match message:
         case Append() | CommitNotice() | Heartbeat() | InstallSnapshot():
-            state.messages.append(HeartbeatReply(state.id, sender, state.term, 0, 0))
+            if state.repair_term:
+                state.messages.append(TimeoutNow(state.id, sender, state.term))
+            else:
+                state.messages.append(HeartbeatReply(state.id, sender, state.term, 0, 0))
         case RequestPreVote():
             state.messages.append(PreVoteReply(state.id, sender, state.term, False))
         case RequestVote():

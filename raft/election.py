@@ -8,7 +8,8 @@
   pre-votes.
 - A node with an active leader ignores vote requests, unless that leader requested the election.
 - A node that may have lost its log does not rely on it alone to evaluate candidates
-  (`votes_from_term`).
+  (`votes_from_term`). One that is known to have lost it neither votes nor campaigns
+  (`repair_term`).
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ def may_campaign(state: State) -> bool:
     """Returns whether this node may campaign."""
     return (
         state.is_voter
+        and not state.repair_term
         and not state.campaigns_suppressed
         and not state.disk_stalled
         and state.pending_snapshot is None
@@ -180,8 +182,10 @@ def _has_free_vote(state: State, candidate: int) -> bool:
 
 def _is_log_acceptable(state: State, candidate: RequestPreVote | RequestVote) -> bool:
     """Returns whether the candidate has every entry that this node may have helped to commit."""
-    return candidate.last_term >= state.config.votes_from_term and state.log.is_up_to_date(
-        candidate.last_index, candidate.last_term
+    return (
+        not state.repair_term
+        and candidate.last_term >= state.config.votes_from_term
+        and state.log.is_up_to_date(candidate.last_index, candidate.last_term)
     )
 
 

@@ -17,6 +17,7 @@ __all__ = (
     "ConfChangeRejected",
     "DropReason",
     "InvariantBroken",
+    "LogLost",
     "NotLeader",
     "ProposalDropped",
     "RaftError",
@@ -93,6 +94,10 @@ class WireError(RaftError):
 
 class InvariantBroken(RaftError):
     """A safety property was violated: data was lost or a term has two leaders. Fatal."""
+
+
+class LogLost(InvariantBroken):
+    """This node lacks entries that it has acknowledged to the current leader."""
 
 
 # Aliases for backward compatibility.

@@ -64,6 +64,7 @@ def handle_heartbeat(state: State, message: Heartbeat) -> None:
     """Any role: handles a heartbeat from the current leader."""
     state.follow(message.sender)
     state.log.commit_to(message.commit)
+    read_id = 0 if state.repair_term else message.read_id
     state.messages.append(
-        HeartbeatReply(state.id, message.sender, state.term, message.read_id, state.log.commit)
+        HeartbeatReply(state.id, message.sender, state.term, read_id, state.log.commit)
     )

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import Final
 
-from raft.errors import InvariantBroken
+from raft.errors import InvariantBroken, LogLost
 from raft.limits import (
     BACKLOG_FETCH_BYTES,
     ENTRY_MEMORY_BYTES,
@@ -255,7 +255,7 @@ class RaftLog:
         if index <= self.commit:
             return False
         if index > self.last_index:
-            raise InvariantBroken(
+            raise LogLost(
                 f"the leader expects entry {index} on this node, but the log ends at "
                 f"{self.last_index}: this node has lost entries that it acknowledged"
             )

@@ -195,7 +195,10 @@ class ReadReply(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """An instruction to campaign immediately, sent to transfer leadership (thesis 3.10)."""
+    """An instruction to campaign immediately, sent to transfer leadership (thesis 3.10).
+
+    A node that is repairing its log also sends it, to the leader of a lower term.
+    """
 
     sender: int
     to: int

@@ -308,6 +308,8 @@ class RaftNode:
             state.log.written()
         if persist.snapshot is not None:
             snapshots.installed(state, persist.snapshot)
+        if state.repair_term:
+            state.check_repaired()
         state.messages += [message for message in persist.messages if message.term == state.term]
         election.count_own_vote(state)
         replication.count_own_entries(state)
@@ -423,6 +425,11 @@ class RaftNode:
         without it.
         """
         return self._state.disk_stalled
+
+    @property
+    def repairing(self) -> bool:
+        """Whether this node may lack entries that it acknowledged; see `Config.repair_term`."""
+        return self._state.repair_term > 0
 
     @property
     def slow_disk_detections(self) -> int:

@@ -43,7 +43,8 @@ def read_index(state: State, context: int) -> None:
     else:
         timeout_ticks = FORWARDED_READ_TIMEOUTS * state.config.election_ticks
         reads.forwarded[context] = state.ticks + timeout_ticks
-        reads.unsent.append(context)
+        if not state.repair_term:  # the leader would count this node toward the read's quorum
+            reads.unsent.append(context)
 
 
 def _enqueue(state: State, requester: int, contexts: Iterable[int]) -> None:

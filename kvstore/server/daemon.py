@@ -181,6 +181,7 @@ class _Server:
         async with serving_probes(probed, tls, config.host_whitelist, lambda: node.waits_for):
             await startup.start_node(node, config)
         self._member.push_async_callback(node.stop)
+        startup.record_crashes(config.node.data_dir)
         # A failed member no longer responds, so abort the rest of the startup if it fails.
         if not await until(self._serve(ports, cipher), node.wait_stopped()):
             reason = await node.wait_stopped()

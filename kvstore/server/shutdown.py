@@ -126,6 +126,7 @@ def report_stop(reason: StopReason | None) -> ExitCode:
         StopKind.DISK: ExitCode.DISK_FAILED,
         StopKind.DIVERGED: ExitCode.OTHER_CLUSTER,
         StopKind.STORE: ExitCode.CORRUPT,
+        StopKind.LOG: ExitCode.CORRUPT,
         StopKind.OUTDATED: ExitCode.DATA_DIR,
         StopKind.BUG: ExitCode.FAILED,
     }[reason.kind]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import logging
 import os
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +35,7 @@ from kvstore.server.urls import ListenUrl, merge_urls, parse_listen
 from kvstore.store.node.errors import StartupError
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.layout import Layout
 
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
@@ -42,6 +45,7 @@ _LOG = logging.getLogger(__name__)
 
 POLL_S: Final = 0.02
 CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
+REPAIRING: Final = "this member is repairing its log from its peers and is not serving clients"
 _LOG_AFTER_S: Final = 1.0
 
 
@@ -143,6 +147,16 @@ async def start_node(node: Node, config: ServerConfig) -> None:
         ) from error
 
 
+def record_crashes(data_dir: Path) -> None:
+    """Writes the traceback of a fatal signal to a file, which the next start evaluates."""
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
+    try:
+        if not faulthandler.is_enabled():
+            faulthandler.enable(os.open(Layout(data_dir).crashes, flags, 0o600))
+    except OSError as error:
+        _LOG.warning("cannot record crashes in %s: %s", error.filename, error.strerror)
+
+
 async def check_corruption(node: Node) -> None:
     """Aborts the startup if this member's data differs from that of its peers."""
     differing = await node.background_tasks.corruption_checker.differing()
@@ -167,7 +181,7 @@ def has_data(node: Node) -> bool:
     """Returns whether the member has caught up at least once, or was restored from a backup."""
     members = node.machine.members
     own = members.get(node.member_id)
-    if own is None:
+    if own is None or node.repairing:
         return False
     if own.client_urls:
         return True
@@ -182,13 +196,19 @@ async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapp
         urls = config.client_urls if config.http_on_client_urls else ()
         client = bind_listeners(urls, "listen-client-urls", temporary)
         listeners = [*ports.http, *ports.metrics, *client]
-        async with serving_probes(listeners, tls, config.host_whitelist, lambda: CATCHING_UP, node):
+        async with serving_probes(
+            listeners, tls, config.host_whitelist, partial(_waits_for, node), node
+        ):
             await wait_for_data(node)
+
+
+def _waits_for(node: Node) -> str:
+    return REPAIRING if node.repairing else CATCHING_UP
 
 
 async def wait_for_data(node: Node) -> None:
     """Waits for `has_data` without a timeout, because an empty response is worse than none."""
-    notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, CATCHING_UP)
+    notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(node))
     try:
         while not has_data(node):  # noqa: ASYNC110 - the node has no event for this
             await asyncio.sleep(POLL_S)

@@ -176,7 +176,7 @@ def _read(directory: Path) -> Reading:
         return {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
     reading = read_all(machine)
     if NOTICED in reading.values():
-        files.quarantine_store()
+        files.quarantine_store("corrupt")
     return {"outcome": "read", "reading": reading}
 
 

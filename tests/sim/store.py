@@ -148,6 +148,15 @@ class SimStoreEngine:
     def __init__(self, session: DiskSession) -> None:
         self._session = session
 
+    def verify(self, path: Path) -> None:
+        """Raises StoreCorruptError if a store or a snapshot's image is corrupt."""
+        self._session.check()
+        inode = self._session.disk.names.find(path)
+        if inode is None:
+            raise FileNotFoundError(path)
+        if inode.image_damaged:
+            raise StoreCorruptError(path, "a record", "its checksum is wrong")
+
     def open(self, path: Path, tables: Sequence[TableSpec], quota_bytes: int = 0) -> SimStore:
         """Opens or creates a store. Raises StoreCorruptError if the file is not a valid store.
 

@@ -11,21 +11,18 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import subprocess
 import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-import kvstore
 from kvstore.store.backup.buckets import NUMBER
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_store import read_all
+from kvstore.store.storage.subprocesses import lower_priority, start_module
 
-_NICE: Final = 5
-"""Lowers the subprocess's priority in favor of client requests."""
 _WRITE_BYTES: Final = 256 * 1024
 
 
@@ -41,19 +38,8 @@ class ExportedStore:
         self._on_exit = on_exit
         self._lock = threading.Lock()
         self._is_stopped = False
-        root = Path(kvstore.__file__).parents[1]
-        env = {key: v for key, v in os.environ.items() if not key.startswith("KVSTORE_")}
-        env["PYTHONPATH"] = os.pathsep.join(
-            filter(None, (str(root), os.environ.get("PYTHONPATH", "")))
-        )
         try:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, str(path)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                env=env,
-            )
+            self._process = start_module(__name__, str(path))
         except OSError as error:
             raise StoreFailedError(path, "creating a backup", str(error)) from error
         assert self._process.stdout is not None
@@ -118,8 +104,9 @@ def _main(path: Path) -> int:
     from kvstore.store.backup.exporting import exported_buckets
     from kvstore.store.statemachine import StateMachine
     from kvstore.store.storage.lmdb_store import LmdbStore
+    from kvstore.store.storage.verification import verify_content
 
-    os.nice(_NICE)
+    lower_priority()
     time_marks = sys.stdin.buffer.read()
     try:
         with (
@@ -127,6 +114,7 @@ def _main(path: Path) -> int:
             contextlib.closing(store.read()) as txn,
             open(sys.stdout.fileno(), "wb", _WRITE_BYTES, closefd=False) as out,
         ):
+            verify_content(path)
             writer = BoltWriter(exported_buckets(txn, time_marks))
             out.write(NUMBER.pack(writer.size_bytes))
             out.writelines(writer.chunks())

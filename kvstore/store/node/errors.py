@@ -47,6 +47,8 @@ class StopKind(Enum):
     REMOVED = "removed"
     DISK = "disk"
     STORE = "store"
+    LOG = "log"
+    """The leader has shown that the log has lost entries."""
     OUTDATED = "outdated"
     """The cluster uses a feature that this version does not support."""
     DIVERGED = "diverged"

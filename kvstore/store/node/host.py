@@ -22,6 +22,7 @@ from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.store import Store, TableSpec
+from kvstore.store.storage.verification import verify_content
 
 
 class Lock(Protocol):
@@ -49,6 +50,12 @@ class Host(Protocol):
 
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         """Opens the store at `path`, or creates an empty one. Raises StorageError."""
+
+    def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
+        """Raises StoreCorruptError if a store file, or the image in a snapshot, is corrupt.
+
+        A running member passes `stop`, which cancels the check with CopyCanceledError.
+        """
 
     def worker(self, name: str) -> Worker:
         """Starts a thread for blocking work, which reports its results to the calling event
@@ -91,6 +98,9 @@ class OsHost:
 
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         return LmdbStore(path, tables, quota_bytes=quota_bytes, time_commit=self._time_commit)
+
+    def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
+        verify_content(path, stop)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -59,7 +59,7 @@ class JoinChecker:
         local_status = self._local_status(requester_id)
         if local_status is not None:
             state = local_status
-        elif requester_id == LEADER_QUERY:
+        elif requester_id == LEADER_QUERY or self._runtime.repairing:
             state = JoinState.UNDECIDED
         elif raft.last_index == GENESIS[0] and not node.leader_id:
             # Fewer entries would mean that this member was added and awaits a snapshot, which

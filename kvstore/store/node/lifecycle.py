@@ -23,6 +23,7 @@ from kvstore.store.node.data.bootstrap import OpenedMember, open_member
 from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskMonitor
+from kvstore.store.node.data.scrubbing import Scrubber
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.errors import StopKind, StopReason
@@ -171,6 +172,7 @@ class MemberRuntime:
         self.snapshots = Snapshots(self)
         self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
         self.swaps = StoreSwaps(self)
+        self.scrubber = Scrubber(self)
         marker = ConflictMarker(config, host, self._log_reads, self.member_id)
         self._peer_history = PeerHistoryCheck(self, marker, fail)
 
@@ -178,6 +180,11 @@ class MemberRuntime:
     def store(self) -> Store:
         """The open store. Installing a snapshot or defragmenting replaces this object."""
         return self.opened.store
+
+    @property
+    def repairing(self) -> bool:
+        """Whether this member is getting lost entries from its peers, or has yet to apply them."""
+        return self.core.machine.applied_term < self.opened.start.repair_term
 
     # ---- building --------------------------------------------------------------------------
 
@@ -193,6 +200,7 @@ class MemberRuntime:
                 pre_vote=config.pre_vote,
                 write_patience_timeouts=self.timing.disk_stall_timeouts,
                 votes_from_term=start.votes_from_term,
+                repair_term=start.repair_term,
                 random=host.below,
             ),
             hard_state=start.hard_state,
@@ -244,14 +252,17 @@ class MemberRuntime:
             on_snapshot=lambda message, path: self.snapshots.received(message, path),
             prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
             rpc_handlers=self._rpc_handlers,
-            cluster=lambda: Cluster(
-                opened.cluster_id, tuple(self.durable_members().values()) or self._seeds
-            ),
+            cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,
             on_removed=self.removal_notified.set,
             join_status=lambda requester_id: self.join_status(requester_id),
-            admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
+            # A repair may have taken the member list back to any earlier time.
+            admits=lambda peer_id, urls: self.repairing or self._peer_history.admits(peer_id, urls),
         )
+
+    def _cluster(self) -> Cluster:
+        members = tuple(self.durable_members().values()) or self._seeds
+        return Cluster(self.cluster_id, () if self.repairing else members)
 
     def register_rpc(self, method: str, handler: Handler) -> None:
         """Registers the handler of a peer RPC."""
@@ -390,12 +401,16 @@ class MemberRuntime:
         return False
 
     def _failed(self, reason: StopReason) -> None:
-        """Handles a fatal loop error. A corrupt store is quarantined for the next start."""
+        """Handles a fatal loop error, and prepares the repair of a corrupt file."""
+        if reason.kind is StopKind.LOG:
+            mark = partial(self.opened.wal.mark_incomplete, self.core.raft.term)
+            self.loop.disk.submit(mark, lambda _value, _error: None)
+            reason = StopReason(reason.kind, f"{reason.message}. The next start repairs the log.")
         if reason.kind is StopKind.STORE:
             # A snapshot would copy the corruption, and the WAL would then be truncated up to it.
             self.snapshots.hold_copies()
             try:
-                self.opened.files.quarantine_store()
+                self.opened.files.quarantine_store(reason.message)
                 what_next = "The store will be rebuilt at the next start."
             except (StorageError, OSError) as error:
                 what_next = (
@@ -503,6 +518,7 @@ class MemberRuntime:
         self._counters.export(self.core)
         self.on_tick()
         self.durable_members()
+        self.scrubber.tick()
         if self._campaigns_first:
             self._advance_election()
 

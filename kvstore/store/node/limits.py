@@ -193,6 +193,22 @@ LOG_BEHIND_SNAPSHOT_BYTES = 8 * 1024**2
 """An existing snapshot is sent to a follower only if the WAL after it is at most this size or an
 eighth of the data size, whichever is larger."""
 
+SCRUB_INTERVAL_S = 60.0
+SCRUB_BYTES_PER_S = 2 * 1024**2
+"""The delay between checks of the store is the interval plus its size at this rate."""
+SCRUB_FILES_EVERY = 10
+"""One in this many checks also reads the snapshots and the log."""
+SCRUB_LOG_BYTES = 128 * 1024
+SCRUB_LOG_DELAY_S = 0.02
+"""How much of the log one step reads, and the delay after it."""
+WITNESS_SYNC_S = 1.0
+"""The time without writes after which the log's witness is synced."""
+DAMAGED_BYTES_MAX = 1024**3
+"""The total size of the corrupt files that are kept, unless a quarter of the free space is less."""
+CRASHES_BEFORE_REBUILD = 2
+"""The number of crashes by a fatal signal after which the store is rebuilt."""
+REPAIR_LOG_INTERVAL_S = 10.0
+
 SNAPSHOT_CHECK_S = 1.0
 """The interval between checks for whether a periodic snapshot is due."""
 

@@ -37,6 +37,7 @@ from kvstore.store.node.threads import Worker
 from kvstore.store.statemachine.command import UnknownCommandError
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.wal import Wal, WalBatch
+from raft.errors import LogLost
 from raft.messages import Append, AppendReply, CommitNotice, Message
 from raft.node import Persist
 from raft.types import Entry, Fetch
@@ -428,6 +429,8 @@ class MemberLoop:
         self._deferred.close()
         if isinstance(error, StoreCorruptError):
             kind = StopKind.STORE
+        elif isinstance(error, LogLost):
+            kind = StopKind.LOG
         elif isinstance(error, StorageError | OSError):
             kind = StopKind.DISK
         elif isinstance(error, UnknownCommandError):

@@ -17,6 +17,7 @@ from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.node.corruption_check import CorruptionChecker
+from kvstore.store.node.data.log_repair import how_to_salvage
 from kvstore.store.node.features import FeatureNegotiator
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.join_check import JoinChecker
@@ -27,6 +28,7 @@ from kvstore.store.node.limits import (
     HISTORY_SLICE_CHANGES,
     HISTORY_SPANS,
     PUBLISH_RETRY_S,
+    REPAIR_LOG_INTERVAL_S,
     REVISION_COMPACTION_CHECK_S,
     SIZE_COMPACTION_CHECK_S,
     VERSION_CHECK_S,
@@ -199,6 +201,8 @@ class BackgroundTasks:
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self._runtime.disk_monitor.watch, "disk")
+        self._spawn(self._runtime.scrubber.run, "scrubber")
+        self._spawn(self._report_repair, "repair")
         self._spawn(self.relay.run, "learner relay")
         self._spawn(self._decide_features, "features")
         if config.lease_checkpoints:
@@ -241,6 +245,25 @@ class BackgroundTasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    async def _report_repair(self) -> None:
+        """Logs what a repair from peers is waiting for, and its end."""
+        runtime, logged_at = self._runtime, self._node.clock()
+        if not runtime.repairing:
+            return
+        while runtime.repairing:
+            await asyncio.sleep(VERSION_CHECK_S)
+            if self._node.clock() - logged_at >= REPAIR_LOG_INTERVAL_S and not self._node.leader_id:
+                logged_at = self._node.clock()
+                _LOG.error(
+                    "cannot repair this member yet: the other voters have no leader, and its lost "
+                    "entries may exist only on members that are down or corrupt. Start them. If "
+                    "a majority of intact members is lost for good, use --force-new-cluster on "
+                    "an intact one, or %s",
+                    how_to_salvage(runtime.config),
+                )
+        _LOG.warning("this member has been repaired from its peers; check its disk")
+        await runtime.copies.run(lambda: runtime.opened.files.trim_damaged(keep_log=False))
+
     # ---- publishing ------------------------------------------------------------------------
 
     @property
@@ -266,7 +289,7 @@ class BackgroundTasks:
         timeout_s = PUBLISH_RETRY_S
         retrying = False
         while not self.published:
-            if not node.joined or (retrying and not node.leader_id):
+            if not node.joined or self._runtime.repairing or (retrying and not node.leader_id):
                 await asyncio.sleep(0.05)
                 continue
             retrying = True

@@ -246,6 +246,11 @@ class Node:
         return self.member_id in self.machine.members
 
     @property
+    def repairing(self) -> bool:
+        """Whether this member has lost part of its log, and has not recovered it from its peers."""
+        return self.runtime.repairing
+
+    @property
     def revision(self) -> int:
         return self.runtime.core.applier.machine.revision
 

@@ -1,27 +1,16 @@
-"""Offline verification of a data directory: all checksums in the WAL, snapshots and store.
+"""Offline verification of a data directory: the WAL, and the content of snapshots and the store.
 
 The check is read-only. It does not run on a directory that is in use, where it could see partial
 updates. It does not interpret records, so it cannot detect that the store has applied more entries
-than the WAL contains. The member detects that at startup and exits.
+than the WAL contains. The member detects that at startup.
 """
 
 from __future__ import annotations
 
-import faulthandler
-import os
-import resource
-import signal
-from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import Final
 
-import google_crc32c
-import lmdb
-import msgpack
-
-from kvstore.store.storage.checksummed import CRC_BYTES, RESIDUE, table_seed
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import (
     DiskError,
@@ -32,27 +21,15 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
-from kvstore.store.storage.limits import KEY_BYTES_MAX
-from kvstore.store.storage.lmdb_engine import (
-    check_engine,
-    engine_name,
-    open_file,
-    table_name,
-)
-from kvstore.store.storage.lmdb_store import truncation_error
-from kvstore.store.storage.long_keys import ID_BYTES, NODES
+from kvstore.store.storage.lmdb_engine import check_engine, engine_name
+from kvstore.store.storage.lmdb_pages import PageVerifier
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.snapshot import snapshots, verify
+from kvstore.store.storage.verification import open_image
 from kvstore.store.storage.wal_scan import scan_log
 
-_PROBLEMS_PER_TABLE_MAX: Final = 10
-"""The maximum number of corrupt records reported per table. By then the file is clearly bad."""
-
-_TABLES_MAX: Final = 256
-_RECORD_BYTES_MIN: Final = 12
-"""The smallest possible record: its pointer and header in the page, plus an empty value's CRC."""
-
-_extend = google_crc32c.extend
+_PROBLEMS_MAX: Final = 10
+"""The maximum number of problems reported per file. By then the file is clearly bad."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +101,8 @@ class _Check:
                 header = verify(self._disk, path)
             except (SnapshotCorruptError, DiskError) as error:
                 self._report(str(path), str(error))
-            else:
+                continue
+            if self._check_content(path, "the member sets the file aside and takes a new snapshot"):
                 engine = header.engine
                 self.notes.append(
                     f"snapshot {path.name}: good, entry {header.index}, engine {engine.name} "
@@ -154,6 +132,8 @@ class _Check:
             f"log: good, entries {first} to {last}, {len(scan.segments)} segments, "
             f"commit {scan.hard_state.commit}"
         )
+        if scan.last[1] < scan.segments[-1].header.repair_term:
+            self.notes.append("log: incomplete; the member is repairing it from its peers")
         if scan.torn is not None:
             self.notes.append(
                 f"log: torn write at byte {scan.torn.offset} of {scan.torn.path.name} "
@@ -162,8 +142,7 @@ class _Check:
         if scan.missing_bytes:
             self.notes.append(
                 f"log: {scan.segments[-1].path.name} is {scan.missing_bytes} bytes shorter than "
-                "its allocated size; it will be padded with zeros at the next start (cannot "
-                f"determine whether entries after {scan.last[0]} were lost)"
+                "its allocated size; it will be padded with zeros at the next start"
             )
 
         # Recovery requires that there is no gap between the snapshot and the log.
@@ -171,8 +150,8 @@ class _Check:
             self._report(
                 str(directory),
                 f"entries are missing: the log starts at entry {first}, but the newest valid "
-                f"snapshot ends at entry {snapshot_index}; restore the snapshot file or replace "
-                "this member",
+                f"snapshot ends at entry {snapshot_index}; unless the store is intact, the next "
+                "start repairs this member from its peers",
             )
 
     def _check_store(self) -> None:
@@ -197,126 +176,15 @@ class _Check:
         self.notes.append(
             f"store: written by {engine_name(self._disk, layout.store) or 'an unknown engine'}"
         )
-        # Use a child process: LMDB trusts its pages, and one that points outside the file kills the
-        # process with a signal.
-        notes, problems, failure = _run_forked(lambda: _check_tables(layout.store))
-        self.notes += notes
-        self.problems += (DataDirProblem(location, message) for location, message in problems)
-        if failure:
-            self._report(
-                str(layout.store),
-                f"corrupt page structure: {failure}; move the file away, and the next start will "
-                "rebuild it from the snapshot and log",
-            )
+        remedy = "the next start will rebuild the store from the snapshot and log"
+        self._check_content(layout.store, remedy)
 
-
-_Outcome = tuple[list[str], list[tuple[str, str]], str]
-"""Notes, problems as (location, message), and the error that aborted the check, if any."""
-
-
-def _run_forked(check: Callable[[], _Outcome]) -> _Outcome:
-    """Runs a check in a forked child. If the child crashes, that is reported as a problem."""
-    read_fd, write_fd = os.pipe()
-    child = os.fork()
-    if child == 0:
-        # The child must never return into the parent's code.
-        try:
-            faulthandler.disable()
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            os.close(read_fd)
-            try:
-                outcome = check()
-            except Exception as error:
-                outcome = [], [], f"{type(error).__name__}: {error}"
-            with os.fdopen(write_fd, "wb") as pipe:
-                pipe.write(msgpack.packb(outcome))
-        finally:
-            os._exit(0)
-    os.close(write_fd)
-    with os.fdopen(read_fd, "rb") as pipe:
-        output = pipe.read()
-    _, status = os.waitpid(child, 0)
-    if os.WIFSIGNALED(status):
-        name = signal.Signals(os.WTERMSIG(status)).name
-        return [], [], f"reading it crashed with signal {name}"
-    notes, problems, failure = msgpack.unpackb(output)
-    return notes, [(location, message) for location, message in problems], failure
-
-
-def _check_tables(path: Path) -> _Outcome:
-    """Verifies every record in the store file."""
-    tables = _Tables(path)
-    try:
-        tables.run()
-    except lmdb.Error as error:
-        return tables.notes, tables.problems, str(error)
-    return tables.notes, tables.problems, ""
-
-
-class _Tables:
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._records_left = path.stat().st_size // _RECORD_BYTES_MIN
-        """The maximum number of records that the file can hold. Without this limit, a cycle of
-        pages would be traversed endlessly."""
-        self.notes: list[str] = []
-        self.problems: list[tuple[str, str]] = []
-
-    def _report(self, location: str, message: str) -> None:
-        self.problems.append((location, message))
-
-    def run(self) -> None:
-        path = self._path
-        env = open_file(path, readonly=True, lock=False, create=False, max_dbs=_TABLES_MAX)
-        try:
-            if missing := truncation_error(env, path):
-                raise lmdb.CorruptedError(missing)
-            with env.begin() as txn:
-                records = islice(txn.cursor().iternext(), _TABLES_MAX)
-                names = [table_name(bytes(key)) for key, _ in records]
-                counts = {name: self._check_table(env, txn, path, name) for name in names}
-            self._check_nodes(path, counts)
-        finally:
-            env.close()
-
-    def _check_table(
-        self, env: lmdb.Environment, txn: lmdb.Transaction, path: Path, name: bytes
-    ) -> tuple[int, int]:
-        """Verifies each record. Returns the number of node pointers and the recorded node count."""
-        seed = table_seed(name.decode())
-        tail = name.endswith(b"/tail")
-        pointer_bytes = KEY_BYTES_MAX + 1 + (ID_BYTES if tail else 0)
-        records = pointers = nodes = corrupt = 0
-        for record in txn.cursor(env.open_db(name, txn, create=False)).iternext():
-            key, stored = bytes(record[0]), bytes(record[1])
-            records += 1
-            self._records_left -= 1
-            if self._records_left < 0:
-                raise lmdb.CorruptedError("more records than the file can hold")
-            pointers += len(key) == pointer_bytes
-            if _extend(seed, key + stored) != RESIDUE:
-                corrupt += 1
-                if corrupt <= _PROBLEMS_PER_TABLE_MAX:
-                    self._report(
-                        f"{path}, table {name.decode()}, key {key[:64].hex()} (hex)",
-                        "record checksum mismatch; move the file away, and the next start will "
-                        "rebuild it from the snapshot and log",
-                    )
-            elif tail and key == NODES:
-                nodes = int.from_bytes(stored[:-CRC_BYTES], "big")
-        self.notes.append(f"store: table {name.decode()}, {records} records, {corrupt} corrupt")
-        return pointers, nodes
-
-    def _check_nodes(self, path: Path, counts: dict[bytes, tuple[int, int]]) -> None:
-        """Verifies that each long-key node has exactly one pointer."""
-        for name, (pointers, nodes) in counts.items():
-            if not name.endswith(b"/tail"):
-                continue
-            table = name.removesuffix(b"/tail")
-            pointers += counts.get(table, (0, 0))[0]
-            if pointers != nodes:
-                self._report(
-                    f"{path}, table {table.decode()}",
-                    f"{nodes} long-key nodes but {pointers} pointers to them; move the file away, "
-                    "and the next start will rebuild it from the snapshot and log",
-                )
+    def _check_content(self, path: Path, remedy: str) -> bool:
+        """Returns whether all pages and records of a store or snapshot are intact."""
+        with open_image(path) as read:
+            verifier = PageVerifier(read, max_problems=_PROBLEMS_MAX)
+            for location, reason in verifier.run():
+                self._report(f"{path}, {location}", f"{reason}; {remedy}")
+        if path == self._layout.store:
+            self.notes += (f"store: table {t}, {n} records" for t, n in verifier.records.items())
+        return not verifier.problems

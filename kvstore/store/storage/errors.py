@@ -10,7 +10,10 @@ All of these errors are local to one member. None occurs deterministically on ev
 
 from __future__ import annotations
 
+from errno import EBADMSG, EIO, ENODATA
 from pathlib import Path
+
+_MEDIUM_ERRNOS = (EIO, EBADMSG, ENODATA, 117)  # the last one is Linux's EUCLEAN
 
 REPLACE = (
     "Replace this member: run `kvstore member replace ID` on the host of a healthy member "
@@ -20,7 +23,10 @@ REPLACE = (
 when the ID is known."""
 
 REPLACE_MEMBER = f"Do not edit or truncate the log. {REPLACE}"
-"""The remedy for a member whose log exists but is unreadable."""
+"""The remedy for a member whose log is unreadable and cannot be repaired."""
+
+REPAIRED_AT_START = "Do not edit or truncate the log; start the member, which repairs it."
+OTHER_VERSION = "Run the kvstore version that wrote it."
 
 
 class StorageError(Exception):
@@ -37,7 +43,13 @@ class DiskError(StorageError):
         )
         self.action = action
         self.path = Path(path)
+        self.reason = f"{action} failed: {reason}"
         self.errno = errno
+
+    @property
+    def is_unreadable(self) -> bool:
+        """Whether the device could not read the data, which a restart does not change."""
+        return self.action.startswith("read") and self.errno in _MEDIUM_ERRNOS
 
 
 class _CorruptionError(StorageError):
@@ -55,7 +67,7 @@ class WalCorruptError(_CorruptionError):
     """The WAL has lost or altered data that may have been acknowledged. Never truncate it."""
 
     def __init__(
-        self, path: Path | str, offset: int, reason: str, advice: str = REPLACE_MEMBER
+        self, path: Path | str, offset: int, reason: str, advice: str = REPAIRED_AT_START
     ) -> None:
         super().__init__(path, offset, reason, advice)
 
@@ -91,7 +103,7 @@ class SnapshotCorruptError(_CorruptionError):
             path,
             offset,
             reason,
-            "Move the file away; an older snapshot or the leader's will be used instead.",
+            "The member sets the file aside and uses another snapshot.",
         )
 
 
@@ -105,6 +117,7 @@ class StoreCorruptError(StorageError):
         )
         self.path = Path(path)
         self.location = location
+        self.reason = reason
 
 
 class StoreFullError(StorageError):

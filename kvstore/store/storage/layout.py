@@ -5,7 +5,9 @@
                                      files here are invalid
     <data-dir>/member/forced         exists if the last start applied --force-new-cluster
     <data-dir>/member/admitted-T     exists if the leader of term T let this member start
-    <data-dir>/member/wal/           the WAL (or --wal-dir)
+    <data-dir>/member/repairs        the history of repairs
+    <data-dir>/member/crashes        tracebacks of crashes since the last clean shutdown or rebuild
+    <data-dir>/member/wal/           the WAL and its witness (or --wal-dir)
     <data-dir>/member/snap/          snapshot files
     <data-dir>/member/db/store.mdb   the live store
     <data-dir>/member/db/store.mark  how the store was last closed
@@ -50,6 +52,8 @@ class Layout:
         self.lock_file = self.member / "lock"
         self.bootstrap_marker = self.member / "beginning"
         self.forced_marker = self.member / "forced"
+        self.repairs = self.member / "repairs"
+        self.crashes = self.member / "crashes"
 
     def create(self, disk: Disk) -> None:
         """Durably creates any missing directories, except the WAL's, which the WAL creates."""
@@ -156,6 +160,8 @@ class StoreMark:
             return StoreTrust.UNMARKED
         try:
             data = file.read_at(0, 4096)
+        except DiskError:
+            return StoreTrust.UNMARKED
         finally:
             file.close()
         if len(data) < 4 or google_crc32c.value(data[4:]) != int.from_bytes(data[:4], "big"):

@@ -16,7 +16,7 @@ from typing import Any, Final
 import lmdb
 
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import IncompatibleEngineError
+from kvstore.store.storage.errors import DiskError, IncompatibleEngineError
 
 _ENGINES: Final = {1: "LMDB 0.9", 2: "a development version of LMDB", 3: "LMDB 1.0"}
 """The engine for each file format version."""
@@ -93,7 +93,7 @@ def table_name(stored: bytes) -> bytes:
 
 
 def _format(disk: Disk, path: Path) -> int:
-    """Returns the file's format version, or 0 if the file or the version is missing.
+    """Returns the file's format version, or 0 if it is missing or unreadable.
 
     Both meta pages contain the version. If they disagree, one is corrupt, so this returns 0 and
     leaves the decision to LMDB.
@@ -113,6 +113,9 @@ def _format(disk: Disk, path: Path) -> int:
                 second = file.read_at(page_bytes + offset, 8)
                 same = second == head[offset : offset + 8]
                 return struct.unpack("=I", second[4:])[0] if same else 0
+    except DiskError as error:
+        if not error.is_unreadable:
+            raise
     finally:
         file.close()
     return 0

@@ -16,6 +16,7 @@ from __future__ import annotations
 import mmap
 import re
 import struct
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -74,6 +75,11 @@ def snapshot_name(index: int, term: int) -> str:
     return f"snap-{index:016x}-{term:016x}.kvs"
 
 
+def is_snapshot_name(name: str) -> bool:
+    """Returns whether a file is a snapshot, which may be unfinished."""
+    return _NAME.fullmatch(name.removesuffix(_TEMP_SUFFIX)) is not None
+
+
 def snapshots(disk: Disk, directory: Path) -> list[Path]:
     """Returns the snapshot files in a directory, newest first, without verifying them."""
     return [directory / name for name in reversed(disk.list(directory)) if _NAME.fullmatch(name)]
@@ -86,12 +92,13 @@ def write_snapshot(
     describe: Callable[[ReadTxn], SnapshotHeader],
     *,
     stop: Callable[[], bool] = lambda: False,
+    check: Callable[[Path], None] = lambda _path: None,
 ) -> Path:
     """Writes a snapshot of the store's last committed state. Runs in the copy thread.
 
     `describe` reads the index, term and membership from the transaction being copied, so they
-    always match the image. Raises CopyCanceledError, DiskError or a store error, leaving no file
-    behind.
+    always match the image. `check` verifies the content of the temporary file. Raises
+    CopyCanceledError, DiskError or a store error, leaving no file behind.
     """
     txn = store.read()
     try:
@@ -100,7 +107,7 @@ def write_snapshot(
             # Close early: while the transaction is open, the store cannot reuse pages that puts
             # replace, so its file grows.
             txn.close()
-            return writer.finish()
+            return writer.finish(check)
     finally:
         txn.close()
 
@@ -194,7 +201,7 @@ class _TempSnapshot:
             self._file.datasync()
             self._synced = self._position
 
-    def _publish(self) -> SnapshotHeader:
+    def _publish(self, check: Callable[[Path], None] = lambda _path: None) -> SnapshotHeader:
         """Syncs the file, verifies it by reading it back, and then durably renames it."""
         assert self._file is not None, "the snapshot is finished"
         self._flush()
@@ -205,6 +212,7 @@ class _TempSnapshot:
         self._file = None
         header = verify(self._disk, self._temp_path)
         _check_name(self._temp_path, self._path.name, header)
+        check(self._temp_path)
         disk_point("snapshot.read_back", self._temp_path)
         self._disk.rename(self._temp_path, self._path)
         self._published = True
@@ -232,13 +240,13 @@ class SnapshotWriter(_TempSnapshot):
             self._append(self._frames.chunk_header(part))
             self._append(part)
 
-    def finish(self) -> Path:
+    def finish(self, check: Callable[[Path], None] = lambda _path: None) -> Path:
         """Syncs, verifies and publishes the file, and returns its path.
 
         Raises SnapshotCorruptError if the data read back differs, or DiskError.
         """
         self._append(self._frames.end())
-        self._publish()
+        self._publish(check)
         return self._path
 
 
@@ -359,6 +367,29 @@ def image(disk: Disk, path: Path) -> Iterator[bytes]:
     frames = _frames(disk, path)
     next(frames)
     yield from frames
+
+
+def image_reader(file: File) -> Callable[[int, int], bytes]:
+    """Returns a function that reads the image at any offset. The file must have been verified."""
+    starts, positions = [0], []
+    position = len(_MAGIC)
+    while len(start := file.read_at(position, _FRAME.size)) == _FRAME.size:
+        kind, length, _ = _FRAME.unpack(start)
+        if kind == _CHUNK:
+            starts.append(starts[-1] + length)
+            positions.append(position + _FRAME.size)
+        position += _FRAME.size + length
+
+    def read(offset: int, size_bytes: int) -> bytes:
+        parts, stop = [], min(offset + size_bytes, starts[-1])
+        while offset < stop:
+            chunk = bisect_right(starts, offset) - 1
+            end = min(stop, starts[chunk + 1])
+            parts.append(file.read_at(positions[chunk] + offset - starts[chunk], end - offset))
+            offset = end
+        return b"".join(parts)
+
+    return read
 
 
 def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:

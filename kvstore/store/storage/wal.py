@@ -1,14 +1,14 @@
 """The write-ahead log (WAL), in a format that distinguishes corruption from torn writes.
 
 - `encode` runs on the event loop and does no I/O.
-- `write`, `release`, `reset` and `close` run in one thread at a time. Batches are written in the
-  order in which they were encoded.
+- The methods that use the disk run in one thread at a time. Batches are written in the order in
+  which they were encoded.
 - After any failure, every operation fails. Only `open` can determine what is then on disk.
 - `reader` reads entries from any thread, concurrently with writes.
 
 The caller decides which entries are still needed (`release`), takes snapshots, and exits after a
-failure. `wal_format` defines the format, `wal_scan` reads and validates a log, and `wal_writer`
-manages the files.
+failure. `wal_format` defines the format, `wal_scan` reads and validates a log, `wal_writer`
+manages the files, and `wal_witness` records where the log ends.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from kvstore.store.storage.disk import Disk, make_directory
-from kvstore.store.storage.errors import DiskError, WalExistsError
+from kvstore.store.storage.errors import DiskError, WalCorruptError, WalExistsError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import ENTRIES_RECORD_BYTES, SEGMENT_BYTES, SIZE_MARK_BYTES
 from kvstore.store.storage.wal_format import (
@@ -39,6 +39,8 @@ from kvstore.store.storage.wal_format import (
 from kvstore.store.storage.wal_index import LogIndex
 from kvstore.store.storage.wal_reader import LogReader
 from kvstore.store.storage.wal_scan import TornTail, WalIdentity, scan_log
+from kvstore.store.storage.wal_segments import segments_of
+from kvstore.store.storage.wal_witness import TERMS_RESERVED, Witness, read_witness
 from kvstore.store.storage.wal_writer import SegmentWriter
 from raft.terms import Terms
 from raft.types import EMPTY_HARD_STATE, Entry, HardState, UnloadedLog
@@ -60,6 +62,9 @@ class WalBatch(NamedTuple):
     hard_state_before: HardState
     positions: Sequence[tuple[int, int, int, int]] = ()
     """For each entries record: first index, last index, offset in `records` and preceding CRC."""
+    last: tuple[int, int] = (0, 0)
+    hard_state: HardState = EMPTY_HARD_STATE
+    """The state of the log after the batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +131,16 @@ class Wal:
         # Writer thread state: everything written so far.
         self._writer = writer
         self._written_crc = chain
+        self._written_last = last
+        self._written_state = hard_state
+        self._term_limit = 0
+        self._witnessed: tuple[int, bool] = (chain, False)
+        """The CRC and `only_voter` in the witness."""
+        self.is_witness_synced = True
+        self.only_voter = False
+        """Whether this member is the only voter. The caller sets it, and the witness records it."""
+        self.repair_term = 0
+        """See `SegmentHeader`."""
         self._unusable_reason: str | None = None
         self._index = index
         self.reader = reader
@@ -166,6 +181,8 @@ class Wal:
         )
         # Makes the first segment durable. If a crash interrupts this, the file is ignored.
         writer.begin(wal._header(0, base, hard_state, restart=True))
+        writer.open_witness()
+        wal.update_witness(sync=True)
         return wal
 
     @classmethod
@@ -189,19 +206,16 @@ class Wal:
         scan = scan_log(disk, directory, keep_after=keep_after, applied=applied, settled=settled)
         writer = SegmentWriter(disk, directory)
         writer.resume(scan.segments, scan.end)
-        # Durably erase the torn tail before restoring the file size. In the opposite order, a crash
-        # in between would leave a full-size file with an invalid batch, which is treated as
-        # corruption.
         if scan.torn is not None:
             writer.erase(scan.torn.offset, scan.torn.size_bytes)
         if scan.missing_bytes:
             writer.refill()
         for path in scan.leftovers:
             disk.unlink(path)
-        # Sync even if nothing was removed. The previous process may have crashed between renaming a
-        # segment and syncing the directory. If that rename were lost later, everything appended
-        # from now on would be lost too.
-        disk.sync_dir(directory)
+        # This also syncs the directory. The previous process may have crashed between renaming a
+        # segment and doing so. If that rename were lost later, everything appended from now on
+        # would be lost too.
+        writer.open_witness()
         wal = cls(
             scan.identity,
             writer,
@@ -213,6 +227,10 @@ class Wal:
             index=scan.index,
             reader=scan.reader,
         )
+        wal.repair_term = scan.segments[-1].header.repair_term
+        if scan.witness is not None:
+            wal._term_limit, wal.only_voter = scan.witness.term_limit, bool(scan.witness.only_voter)
+        wal.update_witness(sync=True)
         recovered = RecoveredLog(
             scan.identity,
             scan.hard_state,
@@ -261,7 +279,16 @@ class Wal:
                 self._marks.add(first, len(record))
             self._last = (last, entries[-1].term)
         self._chain = chain
-        return WalBatch(records, previous, chain, last_before, hard_state_before, positions)
+        return WalBatch(
+            records,
+            previous,
+            chain,
+            last_before,
+            hard_state_before,
+            positions,
+            self._last,
+            self._hard_state,
+        )
 
     def _split(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
         """Splits entries into groups of one record each, and serializes them.
@@ -286,17 +313,69 @@ class Wal:
         try:
             if batch.records:
                 if not self._writer.has_space(len(batch.records)):
-                    self._begin_segment(batch)
+                    self._begin_segment(HEADER_BYTES + padded(HEAD.size + len(batch.records)))
                 self._writer.append(batch.records, batch.crc)
                 for first, last, at, chain in batch.positions:
                     self._index.add(self._writer.mark(first, at, len(batch.records), chain), last)
+            self._written_crc = batch.crc
+            self._written_last, self._written_state = batch.last, batch.hard_state
             if sync:
                 self._writer.sync()
+                if batch.hard_state.term > self._term_limit:
+                    self._write_witness(True)
         except DiskError as error:
             self._unusable_reason = _FAILED.format(error)
             raise
         self._unusable_reason = None
-        self._written_crc = batch.crc
+
+    @property
+    def is_witness_stale(self) -> bool:
+        """Whether `update_witness` has anything to record. Usable from any thread."""
+        return self._witnessed != (self._written_crc, self.only_voter)
+
+    def update_witness(self, *, sync: bool) -> None:
+        """Records the end of the log in the witness."""
+        self._check_usable()
+        with self._fail_permanently():
+            self._write_witness(sync)
+
+    def mark_incomplete(self, term: int) -> None:
+        """Makes the next start repair the log, which lacks entries that it acknowledged in `term`.
+
+        The witness then refers to a segment that does not exist. The log becomes unusable.
+        """
+        self._check_usable()
+        self._unusable_reason = "the log has lost entries"
+        self._term_limit = max(self._term_limit, term)
+        self._writer.sequence += 1
+        self._write_witness(True)
+
+    def check_files(self, disk: Disk) -> None:
+        """Restores the witness, and verifies the segments' headers and sizes.
+
+        Raises WalCorruptError or WalMissingError, which leave the log usable, or DiskError.
+        """
+        self._check_usable()
+        if read_witness(disk, self._writer.directory) is None:
+            with self._fail_permanently():
+                self._writer.open_witness()
+                self._write_witness(True)
+        found = {each.path: each.header for each in segments_of(disk, self._writer.directory)[0]}
+        for path in self._writer.paths:
+            if path not in found:
+                raise WalCorruptError(path, 0, "the file is missing")
+            file = disk.open(path)
+            size = file.size()
+            file.close()
+            if size != found[path].size_bytes:
+                raise WalCorruptError(path, size, "the size of the file has changed")
+
+    def start_segment(self) -> int:
+        """Starts a new segment, so that all others can be released. Returns their last index."""
+        self._check_usable()
+        with self._fail_permanently():
+            self._begin_segment(0)
+        return self._written_last[0]
 
     def release(self, index: int) -> list[Callable[[], None]]:
         """Removes the oldest segments that contain only entries <= `index`.
@@ -322,11 +401,12 @@ class Wal:
             disk_point("wal.before_reset", directory)
             self._writer.begin(self._header(0, (index, term), hard_state, restart=True))
             disk_point("wal.reset_begun", directory)
+            self._chain = self._written_crc = 0
+            self._last = self._written_last = (index, term)
+            self._hard_state = self._written_state = hard_state
+            self._write_witness(True)
             self._writer.remove_all_older()
             disk_point("wal.after_reset", directory)
-        self._chain = self._written_crc = 0
-        self._last = (index, term)
-        self._hard_state = hard_state
         self._marks = SizeMarks()
         self._index.clear()
 
@@ -338,9 +418,11 @@ class Wal:
         """Syncs the log, records the synced offset in the file, and closes it. Idempotent."""
         if self._unusable_reason is None:
             self._unusable_reason = "the log is closed"
-            self._writer.close(self._written_crc)
-        else:
+            self._writer.finish(self._written_crc)
+            self._write_witness(True, closed=True)
             self._writer.abandon()
+            disk_point("wal.closed", self._writer.directory)
+        self._writer.abandon()
 
     def _check_usable(self) -> None:
         if self._unusable_reason is not None:
@@ -357,16 +439,35 @@ class Wal:
             raise
         self._unusable_reason = None
 
-    def _begin_segment(self, batch: WalBatch) -> None:
-        needed_bytes = HEADER_BYTES + padded(HEAD.size + len(batch.records))
-        self._writer.begin(
-            self._header(
-                batch.previous_crc,
-                batch.last_before,
-                batch.hard_state_before,
-                size_bytes=needed_bytes,
-            )
+    def _begin_segment(self, size_bytes: int) -> None:
+        last, hard_state = self._written_last, self._written_state
+        self._writer.begin(self._header(self._written_crc, last, hard_state, size_bytes=size_bytes))
+        self._write_witness(True)
+
+    def _write_witness(self, sync: bool, closed: bool = False) -> None:
+        writer, last, state = self._writer, self._written_last, self._written_state
+        writer.sync()
+        if sync:
+            self._term_limit = max(self._term_limit, state.term + TERMS_RESERVED)
+        self._witnessed = chain, only_voter = self._written_crc, self.only_voter
+        witness = Witness(
+            cluster_id=self.identity.cluster_id,
+            member_id=self.identity.member_id,
+            sequence=writer.sequence,
+            offset=writer.position,
+            chain=chain,
+            last_index=last[0],
+            last_term=last[1],
+            term=state.term,
+            vote=state.vote,
+            commit=state.commit,
+            term_limit=self._term_limit,
+            repair_term=self.repair_term,
+            only_voter=int(only_voter),
+            closed=int(closed),
         )
+        writer.write_witness(witness, sync)
+        self.is_witness_synced = sync
 
     def _header(
         self,
@@ -377,6 +478,8 @@ class Wal:
         size_bytes: int = 0,
         restart: bool = False,
     ) -> SegmentHeader:
+        if last[1] >= self.repair_term:
+            self.repair_term = 0
         return SegmentHeader(
             cluster_id=self.identity.cluster_id,
             member_id=self.identity.member_id,
@@ -387,6 +490,7 @@ class Wal:
             previous_term=last[1],
             hard_state=hard_state,
             restart=restart,
+            repair_term=self.repair_term,
         )
 
 

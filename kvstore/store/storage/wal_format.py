@@ -30,11 +30,13 @@ from typing import Any, Final, NamedTuple
 import google_crc32c
 import msgpack
 
-from kvstore.store.storage.errors import WalCorruptError
+from kvstore.store.storage.errors import OTHER_VERSION, WalCorruptError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX, SECTOR_BYTES, SEGMENT_BYTES
 from raft.types import HardState
 
 FORMAT: Final = 1
+_REPAIR_FORMAT: Final = 2
+"""The format of a header with a repair term. Version 1.0 rejects it, because it would vote."""
 HEADER_BYTES: Final = SECTOR_BYTES
 HEADER_MAGIC: Final = b"KVSWAL\r\n"
 """The magic number ends with CRLF to detect a copy made in text mode."""
@@ -79,6 +81,8 @@ class SegmentHeader(NamedTuple):
     hard_state: HardState
     restart: bool
     """Whether the log restarts here. All earlier segments are superseded by a snapshot."""
+    repair_term: int = 0
+    """The log replaces a lost one, and is incomplete until it has an entry of this term."""
 
 
 class BatchHead(NamedTuple):
@@ -108,7 +112,8 @@ def padded(size_bytes: int) -> int:
 
 def encode_header(header: SegmentHeader) -> bytes:
     """Encodes the first sector of a segment."""
-    body: bytes = msgpack.packb([FORMAT, *header])
+    fields = [_REPAIR_FORMAT, *header] if header.repair_term else [FORMAT, *header][:-1]
+    body: bytes = msgpack.packb(fields)
     start = HEADER_MAGIC + len(body).to_bytes(4, "big")
     sector = _HEADER.pack(HEADER_MAGIC, len(body), google_crc32c.value(start + body)) + body
     assert len(sector) <= HEADER_BYTES
@@ -131,24 +136,24 @@ def decode_header(path: Path, sector: bytes) -> tuple[SegmentHeader, int]:
         raise WalCorruptError(path, 0, "segment header checksum mismatch")
     try:
         version, *fields = msgpack.unpackb(body)
-        if version == FORMAT:
-            return _header_of(fields), crc
+        if version in (FORMAT, _REPAIR_FORMAT):
+            return _header_of([*fields, 0] if version == FORMAT else fields), crc
     except (ValueError, TypeError) as error:
         raise WalCorruptError(path, 0, f"cannot decode the segment header: {error}") from None
     found_version = version if type(version) is int else "?"
     raise WalCorruptError(
         path,
         0,
-        f"the segment has format {found_version}, but this version reads format {FORMAT}",
-        "Run the kvstore version that wrote it.",
+        f"the segment has format {found_version}, but this version reads formats 1 and 2",
+        OTHER_VERSION,
     )
 
 
 def _header_of(fields: list[Any]) -> SegmentHeader:
     """Builds a header from decoded fields. Raises ValueError or TypeError if they are invalid."""
-    *numbers, hard_state, restart = fields
-    header = SegmentHeader._make((*numbers, HardState(*hard_state), restart))
-    if any(type(each) is not int or each < 0 for each in (*numbers, *header.hard_state)):
+    *numbers, hard_state, restart, repair_term = fields
+    header = SegmentHeader._make((*numbers, HardState(*hard_state), restart, repair_term))
+    if any(type(each) is not int or each < 0 for each in (*numbers, *hard_state, repair_term)):
         raise ValueError("a field is not a non-negative integer")
     if type(restart) is not bool or not HEADER_BYTES <= header.size_bytes <= _SEGMENT_BYTES_MAX:
         raise ValueError(

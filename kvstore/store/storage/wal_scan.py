@@ -2,26 +2,23 @@
 
 The first invalid batch in a segment is classified as follows:
 
-- It is *torn* if three conditions hold. It is in the last segment. The file ends inside it, or it
-  has an all-zero sector that was not written as zeros. And no later batch records that this offset
-  had been synced. Such a batch was being written during a crash and was never acknowledged.
-- Anything else is *corrupt*: a flipped bit, a misplaced record, a missing segment, an earlier
-  segment that is shorter than its allocated size, or any segment that is longer. A log is also
-  corrupt if it ends before an entry known to have existed: the commit index in its own hard state,
-  or the caller's last applied entry (`applied`).
-- A log with none of these is *clean*. A last segment that is short but ends after a complete batch
-  has lost only zeros. It is read as if they were present, and the next writer restores them first.
+- It is *torn* if three conditions hold. It is in the last segment. It has an all-zero sector that
+  was not written as zeros. And neither a later batch nor the witness records that this offset had
+  been synced. Such a batch was being written during a crash and was never acknowledged.
+- Anything else is *corrupt*: a flipped bit, a misplaced record, a missing segment, or a segment of
+  the wrong size. A log is also corrupt if it ends before a position known to have existed: that of
+  its witness, the commit index in its own hard state, or the caller's last applied entry
+  (`applied`).
+- A log with none of these is *clean*. A segment is synced at its full size before it is used, so a
+  crash never shortens it. A short last segment is accepted only if it has lost nothing but zeros.
 
 The caller may already have applied most of a long log (`settled`). For segments that contain only
 such entries, only the headers are read, and the rest is verified on demand. Startup time is thus
 independent of the log's length. Corruption there cannot lose acknowledged writes, because the state
 already includes them.
 
-Two cases are undetectable here. The first is corruption that looks exactly like a torn write, in
-the final batches after the last recorded sync offset. There are few such batches, because every
-later batch records a sync offset, as does closing the log. The second is truncation exactly between
-two batches, which removes the later batches along with their sync offsets. Only `applied` and the
-commit index can reveal that.
+Corruption that looks exactly like a torn write is undetectable here if it affects only the batches
+after the last recorded sync offset (see docs/internals/repair.md).
 """
 
 from __future__ import annotations
@@ -36,10 +33,9 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import WalCorruptError
+from kvstore.store.storage.errors import OTHER_VERSION, WalCorruptError
 from kvstore.store.storage.limits import SECTOR_BYTES, SIZE_MARK_BYTES
 from kvstore.store.storage.wal_format import (
-    BATCH_MAGIC,
     HEAD,
     HEADER_BYTES,
     RECORD,
@@ -60,6 +56,7 @@ from kvstore.store.storage.wal_segments import (
     headers_suffice,
     segments_of,
 )
+from kvstore.store.storage.wal_witness import Witness, read_witness
 from raft.terms import Terms
 from raft.types import Entry, EntryKind, HardState, UnloadedLog
 
@@ -113,6 +110,7 @@ class Scan:
     """(first index of a record, total size of the records before it), about every
     SIZE_MARK_BYTES."""
     record_bytes: int
+    witness: Witness | None = None
 
     @property
     def entries(self) -> list[Entry]:
@@ -141,6 +139,10 @@ def scan_log(
     segments, leftovers = segments_of(disk, directory)
     if settle:
         disk.sync_dir(directory)
+    identity = WalIdentity(segments[0].header.cluster_id, segments[0].header.member_id)
+    witness = read_witness(disk, directory)
+    if witness is not None and witness[:2] != identity:
+        witness = None  # An older version has created this log next to the witness of another.
     replay = Replay(segments[0].header)
     chain = segments[0].header.previous_crc
     bytes_read = 0
@@ -162,7 +164,7 @@ def scan_log(
         data, size = _read(disk, segment, is_last=is_last, settle=settle and is_last)
         bytes_read += size
         _check_continuity(segment, replay, chain)
-        reader = _SegmentReader(segment, data, size, replay, chain)
+        reader = SegmentReader(segment, data, size, replay, chain)
         reader.run()
         if not is_last and (reader.stop or reader.used_end() > reader.position):
             raise WalCorruptError(segment.path, reader.position, reader.stop or _LOST_HEAD)
@@ -170,7 +172,7 @@ def scan_log(
         if not is_last:
             data = reader.data = b""  # Avoid holding two segments in memory.
 
-    torn = reader.torn_tail()
+    torn = reader.torn_tail(witness)
     last, terms = replay.last, replay.terms
     base_index = min(max(keep_after, terms.floor[0]), last[0])
 
@@ -188,9 +190,8 @@ def scan_log(
             f"the log ends at entry {last[0]}, but this member has applied entry {applied}: "
             "acknowledged entries are lost",
         )
-    header = segments[0].header
     return Scan(
-        identity=WalIdentity(header.cluster_id, header.member_id),
+        identity=identity,
         segments=segments,
         hard_state=replay.hard_state,
         base=(base_index, terms.at(base_index) or 0),
@@ -207,6 +208,7 @@ def scan_log(
         bytes_read=bytes_read,
         marks=replay.marks,
         record_bytes=replay.record_bytes,
+        witness=witness,
     )
 
 
@@ -252,12 +254,43 @@ def _check_continuity(segment: SegmentInfo, replay: Replay, chain: int) -> None:
         )
 
 
-class _SegmentReader:
+def batch_records(
+    segment: SegmentInfo, data: bytes, position: int, head: BatchHead, chain: int
+) -> list[tuple[int, int, RecordMark, int]] | None:
+    """Returns (kind, last index, mark, end of payload) for each record of the batch at `position`.
+
+    Returns None unless the records exactly fill the batch and continue the CRC `chain`.
+    """
+    path, _, seed = segment
+    at = position + HEAD.size
+    end = at + head.length
+    records = []
+    while at < end:
+        if min(end, len(data)) - at < RECORD_OVERHEAD_BYTES:
+            return None
+        length, kind, first, last = RECORD.unpack_from(data, at)
+        crc_at = at + RECORD.size + length
+        records.append((kind, last, RecordMark(first, path, seed, at, end, chain), crc_at))
+        chain = _extend(chain, data[at:crc_at])
+        at = crc_at + 4
+        if at > end or data[crc_at:at] != chain.to_bytes(4, "big"):
+            return None
+    return records if chain == head.crc else None
+
+
+class SegmentReader:
     """Reads the batches of a segment, up to its end or the first invalid batch."""
 
     def __init__(
-        self, segment: SegmentInfo, data: bytes, file_bytes: int, replay: Replay, chain: int
+        self,
+        segment: SegmentInfo,
+        data: bytes,
+        file_bytes: int,
+        replay: Replay,
+        chain: int,
+        position: int = HEADER_BYTES,
     ) -> None:
+        self.segment = segment
         self.path = segment.path
         self.seed = segment.header_crc
         self.data = data
@@ -265,7 +298,7 @@ class _SegmentReader:
         """How much of `data` came from the file. The rest is zero padding."""
         self.replay = replay
         self.chain = chain
-        self.position = HEADER_BYTES
+        self.position = position
         self.stop: str | None = None
         """Why reading stopped before the end of the written data; None if it stopped at a zero
         sector."""
@@ -275,18 +308,17 @@ class _SegmentReader:
     def run(self) -> None:
         """Replays every record before the first invalid batch."""
         data, seed, size = self.data, self.seed, len(self.data)
-        position = HEADER_BYTES
+        position = self.position
         while position < size:
             head = read_head(data, position, seed)
             if head is None:
                 if data[position : position + SECTOR_BYTES] != ZERO_SECTOR:
                     self.stop = "invalid batch header"
                 break
-            start = position + HEAD.size
-            end = start + head.length
+            end = position + HEAD.size + head.length
             after = position + padded(HEAD.size + head.length)
-            records = self._records(start, end, head) if after <= size else None
-            if records is None or data[end:after].strip(b"\0"):
+            records = batch_records(self.segment, data, position, head, self.chain)
+            if records is None or after > size or data[end:after].strip(b"\0"):
                 self.stop = "batch checksum mismatch"
                 self.head = head
                 break
@@ -297,29 +329,6 @@ class _SegmentReader:
             position = after
         self.position = position
 
-    def _records(
-        self, at: int, end: int, head: BatchHead
-    ) -> list[tuple[int, int, RecordMark, int]] | None:
-        """Returns (kind, last index, mark, end of payload) for each record in a batch.
-
-        Returns None unless the records exactly fill the batch and the CRC chain is intact.
-        """
-        data, chain = self.data, self.chain
-        records = []
-        while at < end:
-            if end - at < RECORD_OVERHEAD_BYTES:
-                return None
-            length, kind, first, last = RECORD.unpack_from(data, at)
-            crc_at = at + RECORD.size + length
-            records.append(
-                (kind, last, RecordMark(first, self.path, self.seed, at, end, chain), crc_at)
-            )
-            chain = _extend(chain, data[at:crc_at])
-            at = crc_at + 4
-            if at > end or data[crc_at:at] != chain.to_bytes(4, "big"):
-                return None
-        return records if chain == head.crc else None
-
     def _replay_record(self, kind: int, last: int, mark: RecordMark, end: int) -> None:
         problem: str | None
         start = mark.at + RECORD.size
@@ -328,7 +337,7 @@ class _SegmentReader:
         elif kind == RecordKind.HARD_STATE:
             problem = self.replay.state(self.data[start:end])
         else:
-            problem = f"unknown record kind {kind}"
+            raise WalCorruptError(self.path, start, f"unknown record kind {kind}", OTHER_VERSION)
         if problem is not None:
             raise WalCorruptError(self.path, start, problem)
 
@@ -342,12 +351,13 @@ class _SegmentReader:
                 used = at + len(chunk.rstrip(b"\0"))
         return used
 
-    def torn_tail(self) -> TornTail | None:
+    def torn_tail(self, witness: Witness | None) -> TornTail | None:
         """Classifies the last segment. Returns the torn tail, or None if the segment is clean.
 
         Raises WalCorruptError otherwise.
         """
         used_end = self.used_end()
+        self._check_end(witness, is_clean=used_end == self.position)
         if used_end == self.position:
             return None
         reason, search_from = self._diagnose_torn_write()
@@ -362,6 +372,28 @@ class _SegmentReader:
                 )
         return TornTail(self.path, self.position, used_end - self.position, reason)
 
+    def _check_end(self, witness: Witness | None, *, is_clean: bool) -> None:
+        """Raises WalCorruptError if the witness or the file's size shows that data is missing."""
+        end = self.segment.header.sequence, self.position
+        if witness is not None and end < (witness.sequence, witness.offset):
+            raise WalCorruptError(
+                self.path,
+                self.position,
+                f"{self.stop or 'the log ends here'}, but it had been synced up to byte "
+                f"{witness.offset} of segment {witness.sequence}",
+            )
+        # Version 1.0 wrote no witness, and accepted a file that ends after a complete batch.
+        is_last_batch = witness is None or (
+            witness.closed and end == (witness.sequence, witness.offset)
+        )
+        lost_zeros = is_clean and (is_last_batch or self.file_bytes >= self.position + HEAD.size)
+        if self.file_bytes < len(self.data) and not lost_zeros:
+            raise WalCorruptError(
+                self.path,
+                self.file_bytes,
+                f"the file has {self.file_bytes} bytes, but was created with {len(self.data)}",
+            )
+
     def _diagnose_torn_write(self) -> tuple[str, int]:
         """Returns which part of the batch is unwritten, and where the next batch could start.
 
@@ -372,16 +404,10 @@ class _SegmentReader:
             after = position + padded(HEAD.size + head.length)
             if after > len(self.data):
                 raise WalCorruptError(self.path, position, str(self.stop))
-            # If only padding is missing, the records are complete and truncation is not the cause.
-            if position + HEAD.size + head.length > self.file_bytes:
-                return "the file ends inside the batch", after
             self._check_missing_sector(head, after)
             return f"{self.stop}, and one of its sectors was never written", after
         if self.stop is None:
             return _LOST_HEAD, position + SECTOR_BYTES
-        magic = self.data[position : min(self.file_bytes, position + len(BATCH_MAGIC))]
-        if position + HEAD.size > self.file_bytes and BATCH_MAGIC.startswith(magic):
-            return "the file ends inside a batch header", position + SECTOR_BYTES
         raise WalCorruptError(self.path, position, self.stop)
 
     def _check_missing_sector(self, head: BatchHead, after: int) -> None:

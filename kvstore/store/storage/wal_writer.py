@@ -27,6 +27,7 @@ from kvstore.store.storage.wal_format import (
 )
 from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_segments import SegmentInfo
+from kvstore.store.storage.wal_witness import WITNESS_NAME, Witness, encode_witness, read_witness
 
 _ZERO_CHUNK: Final = bytes(1024**2)
 
@@ -50,6 +51,7 @@ class SegmentWriter:
         self._synced = 0
         self._marked = 0
         """The synced offset recorded in the latest batch head."""
+        self._witness_file: File | None = None
         self.sequence = 0
         """The sequence number of the open segment; 0 if there is none yet."""
 
@@ -124,6 +126,34 @@ class SegmentWriter:
         """The path of the oldest segment."""
         return self._segments[0].path
 
+    @property
+    def paths(self) -> list[Path]:
+        """The paths of all segments, in order."""
+        return [segment.path for segment in self._segments]
+
+    @property
+    def position(self) -> int:
+        """The offset of the next batch in the open segment."""
+        return self._position
+
+    def open_witness(self) -> None:
+        """Opens the witness, or durably creates an empty one if it is missing or corrupt."""
+        path = self.directory / WITNESS_NAME
+        if self._witness_file is not None:
+            self._witness_file.close()
+        if read_witness(self._disk, self.directory) is None:
+            self._disk.unlink(path)
+            self._disk.create(path, SECTOR_BYTES).close()
+        self._witness_file = self._disk.open(path, writable=True)
+        self._disk.sync_dir(self.directory)
+
+    def write_witness(self, witness: Witness, sync: bool) -> None:
+        """Overwrites the witness."""
+        assert self._witness_file is not None
+        self._witness_file.write_at(0, encode_witness(witness))
+        if sync:
+            self._witness_file.datasync()
+
     def sync(self) -> None:
         """Makes everything written so far durable."""
         if self._synced < self._position and self._file is not None:
@@ -178,19 +208,22 @@ class SegmentWriter:
         self._disk.sync_dir(self.directory)
         del self._segments[:-1]
 
-    def close(self, crc: int) -> None:
-        """Syncs, records the synced offset in an empty batch with chained CRC `crc`, and closes."""
-        if self._file is None:
-            return
+    def finish(self, crc: int) -> None:
+        """Syncs, and records the synced offset in an empty batch with chained CRC `crc`."""
         self.sync()
         if self._marked < self._position and self.has_space(0):
             self.append(b"", crc)
             self.sync()
-        self.abandon()
-        disk_point("wal.closed", self.directory)
+
+    def close(self, crc: int) -> None:
+        """Calls `finish`, and closes the files."""
+        if self._file is not None:
+            self.finish(crc)
+            self.abandon()
 
     def abandon(self) -> None:
-        """Closes the file without syncing it."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        """Closes the files without syncing them."""
+        for file in (self._file, self._witness_file):
+            if file is not None:
+                file.close()
+        self._file = self._witness_file = None

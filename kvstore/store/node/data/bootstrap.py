@@ -8,8 +8,8 @@
 - *Restart*: the files are authoritative (`recovery`). --initial-cluster is only used to detect a
   data directory of another cluster.
 
-A member that has run before and lost its data, or just its WAL, must not restart under its old ID,
-because it has lost the record of its votes. It fails with instructions for replacing it. A
+A member that has run before and lost its whole data or WAL directory must not restart under its old
+ID, because it has lost the record of its votes. It fails with instructions for replacing it. A
 bootstrap is retried only if it was interrupted before the WAL was created.
 """
 
@@ -32,8 +32,14 @@ from kvstore.store.node.data.empty_start import (
 from kvstore.store.node.data.first_member import ConflictMarker, wait_for_former_peers
 from kvstore.store.node.data.force_new_cluster import forced_start
 from kvstore.store.node.data.joining import ClusterSearch
+from kvstore.store.node.data.log_repair import how_to_salvage
 from kvstore.store.node.data.recovery import RaftStartState, recover
-from kvstore.store.node.errors import ConfigurationError, ForeignDataDirError, NotAMemberError
+from kvstore.store.node.errors import (
+    ConfigurationError,
+    DataDirUnusableError,
+    ForeignDataDirError,
+    NotAMemberError,
+)
 from kvstore.store.node.host import Host
 from kvstore.store.node.limits import JOIN_RETRY_S, JOIN_TIMEOUT_S
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
@@ -251,10 +257,11 @@ async def _query_any(network: PeerNetwork, urls: list[str], timeout_s: float) ->
 # ---- restarting -------------------------------------------------------------------------------
 
 
-def _after_recovery(config: NodeConfig, files: MemberFiles) -> None:
+def _after_recovery(config: NodeConfig, files: MemberFiles, start: RaftStartState) -> None:
     if not config.force_new_cluster:
         files.record_forced(forced=False)
     files.check_snapshot_headers()
+    files.trim_damaged(keep_log=start.repair_term > 0)
 
 
 async def _restart(
@@ -262,9 +269,11 @@ async def _restart(
 ) -> OpenedMember:
     wal, start, machine = await worker.run(lambda: recover(files, config))
     await ConflictMarker(config, host, worker, wal.identity.member_id).check()
+    if start.repair_term:
+        await _pace_repair(config, files)
     if config.force_new_cluster:
         start = await forced_start(config, files, worker, network, wal, start, machine)
-    await worker.run(lambda: _after_recovery(config, files))
+    await worker.run(lambda: _after_recovery(config, files, start))
     cluster_id, member_id = wal.identity.cluster_id, wal.identity.member_id
     seeds = tuple(machine.members.values())
     if member_id in machine.removed_members and not await _is_still_listed(
@@ -275,8 +284,9 @@ async def _restart(
             f"data directory {config.data_dir} away, run `member add`, and start with "
             "--initial-cluster-state=existing."
         )
-    _reject_foreign(config, cluster_id, member_id, seeds)
-    if not seeds:
+    if not start.repair_term:  # A repair may have taken the member list back to any earlier time.
+        _reject_foreign(config, cluster_id, member_id, seeds)
+    if not seeds and _other_urls(config):
         # The member crashed before it received its first snapshot.
         cluster = await _query_any(network, _other_urls(config), JOIN_TIMEOUT_S)
         if cluster is not None and cluster.cluster_id == cluster_id:
@@ -289,6 +299,18 @@ async def _restart(
         start.hard_state.term,
     )
     return OpenedMember(files, cluster_id, member_id, wal, start, machine, seeds)
+
+
+async def _pace_repair(config: NodeConfig, files: MemberFiles) -> None:
+    """Waits until a repair from peers may begin. Raises DataDirUnusableError if there are none."""
+    if config.force_new_cluster:
+        raise DataDirUnusableError(
+            "--force-new-cluster cannot be used, because this member has lost part of its log. Use "
+            f"the flag on an intact member, or {how_to_salvage(config)}."
+        )
+    if delay_s := files.repairs.delay_s():
+        _LOG.warning("waiting %.0f s because of repeated repairs; replace the disk", delay_s)
+        await asyncio.sleep(delay_s)
 
 
 async def _is_still_listed(

@@ -11,30 +11,42 @@ import logging
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.lease_deadlines import minimum_ttl_s
+from kvstore.store.node.limits import DAMAGED_BYTES_MAX
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import StorageError, StoreCorruptError, WalMissingError
+from kvstore.store.storage.errors import (
+    DiskError,
+    SnapshotCorruptError,
+    StorageError,
+    StoreCorruptError,
+    WalMissingError,
+)
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.layout import Layout, StoreMark
 from kvstore.store.storage.lmdb_engine import check_engine
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
 from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal_witness import WITNESS_NAME
 from raft.types import HardState, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
+DAMAGED_SUFFIX = ".damaged"
+"""Appended to the name of a corrupt segment or snapshot, which is kept for inspection."""
 _ADMITTED = re.compile(r"admitted-([0-9]+)")
 
 
@@ -68,6 +80,7 @@ class MemberFiles:
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
+        self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = StateMachineConfig(
             min_lease_ttl_s=minimum_ttl_s(ticks, config.heartbeat_ms),
@@ -94,6 +107,10 @@ class MemberFiles:
             lock.release()
             raise
         return files
+
+    @property
+    def disk(self) -> Disk:
+        return self._disk
 
     @property
     def log_dir(self) -> Path:
@@ -134,20 +151,23 @@ class MemberFiles:
     def has_log(self) -> bool:
         """Returns whether the directory is initialized. The WAL is created last in a bootstrap.
 
-        Raises WalMissingError if the directory was initialized but the WAL is gone: the member has
-        lost its votes and must not start over. A bootstrap may be discarded only while its marker
-        shows that it never created a WAL.
+        Raises WalMissingError if the directory was initialized but the WAL is gone together with
+        its witness: the member has lost its votes and must not start over. A bootstrap may be
+        discarded only while its marker shows that it never created a WAL.
         """
         if log_exists(self._disk, self.log_dir):
             return True
-        if not self._disk.exists(self._layout.bootstrap_marker):
-            # The store marker is created before the first store and outlives the last one.
-            remains = [self._layout.store, self._layout.store_mark]
-            remains += snapshot.snapshots(self._disk, self.snapshot_dir)
-            for path in remains:
-                if self._disk.exists(path):
-                    raise WalMissingError(self.log_dir, path)
-        return False
+        evidence = None if self._disk.exists(self._layout.bootstrap_marker) else self.state_file()
+        if evidence is not None and not self._disk.exists(self.log_dir / WITNESS_NAME):
+            raise WalMissingError(self.log_dir, evidence)
+        return evidence is not None
+
+    def state_file(self) -> Path | None:
+        """Returns a file that shows that a member has stored its state here, if there is one."""
+        # The store marker is created before the first store and outlives the last one.
+        remains = [self._layout.store, self._layout.store_mark]
+        remains += snapshot.snapshots(self._disk, self.snapshot_dir)
+        return next(filter(self._disk.exists, remains), None)
 
     def begin_bootstrap(self, votes_from_term: int = 0) -> None:
         """Durably marks a bootstrap as in progress, and removes the remains of an interrupted one.
@@ -286,6 +306,28 @@ class MemberFiles:
         survived."""
         return self._disk.exists(self._layout.store) and self._mark().read().is_trusted
 
+    def verify_store(self, stop: Callable[[], bool] | None = None) -> None:
+        """Raises StoreCorruptError unless the store file is intact. See `Host.verify_content`."""
+        # The transaction keeps an open store from reusing the pages that are being read.
+        txn = None if self._store is None else self._store.read()
+        try:
+            self._host.verify_content(self._layout.store, stop)
+        except FileNotFoundError:
+            raise StoreCorruptError(self._layout.store, "its directory", "it is missing") from None
+        finally:
+            if txn is not None:
+                txn.close()
+
+    def crashes(self) -> int:
+        """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
+        with suppress(OSError, DiskError), closing(self._disk.open(self._layout.crashes)) as file:
+            return file.read_at(0, file.size()).count(b"Fatal Python error")
+        return 0
+
+    def forget_crashes(self) -> None:
+        """Removes the record of crashes."""
+        self._disk.unlink(self._layout.crashes)
+
     def _mark(self) -> StoreMark:
         cache = self._host.cache_id(self._layout.store)
         return StoreMark(self._disk, self._layout.store_mark, cache)
@@ -334,32 +376,26 @@ class MemberFiles:
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
-    def quarantine_store(self) -> None:
-        """Quarantines a store that was found corrupt at runtime, so that the next start rebuilds
-        it."""
+    def quarantine_store(self, reason: object) -> None:
+        """Sets a corrupt store aside, so that it is rebuilt."""
         self.move_store_aside()
-
-    def store_quarantined(self) -> bool:
-        """Returns whether the store was quarantined and has not been replaced yet."""
-        aside = self._layout.store.with_name(f"{self._layout.store.name}.aside")
-        return self._disk.exists(aside) and not self._disk.exists(self._layout.store)
-
-    def drop_store(self) -> None:
-        """Removes a store that was built from a corrupt snapshot."""
-        self.close_store()
-        self._disk.unlink(self._lock_of(self._layout.store))
-        self._disk.unlink(self._layout.store)
+        self.repairs.record(STORE, reason)
 
     def rebuild_store(self, index: int, term: int) -> Store:
         """Replaces the store with the image in a snapshot. Raises SnapshotCorruptError."""
         self.extract_store(index, term)
         return self.take_next_store()
 
-    def extract_store(self, index: int, term: int) -> None:
-        """Extracts and syncs a snapshot's image for `take_next_store`. Raises
+    def extract_store(self, index: int, term: int, stop: Callable[[], bool] | None = None) -> None:
+        """Extracts, syncs and verifies a snapshot's image for `take_next_store`. Raises
         SnapshotCorruptError."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self._disk, path, self._next_store)
+        try:
+            self._host.verify_content(self._next_store, stop)
+        except StoreCorruptError as error:
+            self.drop_next_store()
+            raise SnapshotCorruptError(path, 0, f"{error.location}: {error.reason}") from None
 
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
@@ -390,38 +426,79 @@ class MemberFiles:
         return [_snapshot_file(path) for path in snapshot.snapshots(self._disk, self.snapshot_dir)]
 
     def check_snapshot_headers(self) -> None:
-        """Logs a warning for each truncated or invalid snapshot file, without reading it in
-        full."""
-        for path in snapshot.snapshots(self._disk, self.snapshot_dir):
+        """Sets truncated or invalid snapshot files aside, without reading them in full."""
+        for file in self.snapshots():
             try:
-                snapshot.quick_check(self._disk, path)
+                snapshot.quick_check(self._disk, file.path)
             except StorageError as error:
-                _LOG.warning(
-                    "%s The file is not needed while the store is intact; run `kvstore check` for "
-                    "details.",
-                    error,
-                )
+                self.set_aside_if_corrupt(file, error)
 
-    def check_snapshot(self, file: SnapshotFile, *, just_made: bool = False) -> SnapshotMeta:
-        """Verifies a snapshot and returns its metadata. Raises SnapshotCorruptError.
+    def verify_snapshot(self, file: SnapshotFile, stop: Callable[[], bool] | None = None) -> None:
+        """Verifies a snapshot's checksums and content. Raises StorageError."""
+        snapshot.verify(self._disk if stop is None else self._disk.throttled, file.path)
+        self._host.verify_content(file.path, stop)
 
-        With `just_made`, only the header is read, because the file was verified when it was
-        written.
-        """
-        read = snapshot.read_header if just_made else snapshot.verify
-        header = read(self._disk.throttled, file.path)
+    def snapshot_meta(self, file: SnapshotFile) -> SnapshotMeta:
+        """Returns the metadata in a snapshot's header. Raises SnapshotCorruptError."""
+        header = snapshot.read_header(self._disk.throttled, file.path)
         return SnapshotMeta(header.index, header.term, header.conf)
 
-    def write_snapshot(
-        self, cluster_id: int, *, stop: Callable[[], bool] = lambda: False, awaited: bool = False
-    ) -> SnapshotFile:
-        """Writes and verifies a snapshot of the last commit. Raises CopyCanceledError.
+    def set_aside_if_corrupt(self, file: SnapshotFile, error: StorageError) -> bool:
+        """Renames a snapshot if `error` shows that it is corrupt, and returns whether it does."""
+        if isinstance(error, DiskError):
+            if not error.is_unreadable or error.path != file.path or self._is_readable(file):
+                return False
+        elif not isinstance(error, SnapshotCorruptError | StoreCorruptError):
+            return False
+        reason = f"snapshot {file.path} is corrupt: {error.reason}"
+        _LOG.error("%s; setting it aside", reason)
+        self._disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
+        self.repairs.record(SNAPSHOT, reason)
+        return True
 
-        `awaited` disables I/O throttling, for a snapshot that a peer or client is waiting for.
+    def _is_readable(self, file: SnapshotFile) -> bool:
+        with suppress(StorageError):
+            snapshot.verify(self._disk, file.path)
+            return True
+        return False
+
+    def trim_damaged(self, *, keep_log: bool) -> None:
+        """Removes the corrupt files that exceed the size limit, the least valuable first."""
+        directories = [self.snapshot_dir] if keep_log else [self.snapshot_dir, self.log_dir]
+        paths = [self._layout.store.with_name(f"{self._layout.store.name}.aside")]
+        for directory in directories:
+            names = self._disk.list(directory)
+            paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
+        left_bytes = min(DAMAGED_BYTES_MAX, self.free_bytes() // 4)
+        for path in filter(self._disk.exists, reversed(paths)):
+            with closing(self._disk.open(path)) as file:
+                left_bytes -= file.size()
+            if left_bytes < 0:
+                self._disk.unlink(path)
+
+    def write_snapshot(
+        self, cluster_id: int, *, stop: Callable[[], bool] | None = None, awaited: bool = False
+    ) -> SnapshotFile:
+        """Writes and verifies a snapshot of the last commit.
+
+        Raises StoreCorruptError if the store is corrupt, or CopyCanceledError. `awaited` disables
+        I/O throttling, for a snapshot that a peer or client is waiting for.
         """
-        describe = self._describing(cluster_id)
-        disk = self._disk if awaited else self._disk.throttled
-        path = snapshot.write_snapshot(disk, self.snapshot_dir, self.store, describe, stop=stop)
+
+        def check(path: Path) -> None:
+            try:
+                self._host.verify_content(path, stop)
+            except StoreCorruptError as error:
+                raise StoreCorruptError(self._layout.store, error.location, error.reason) from None
+
+        path = snapshot.write_snapshot(
+            self._disk if awaited else self._disk.throttled,
+            self.snapshot_dir,
+            self.store,
+            self._describing(cluster_id),
+            stop=stop or (lambda: False),
+            check=check,
+        )
         return _snapshot_file(path)
 
     def stream_backup(self, time_marks: bytes = b"") -> SnapshotStream:
@@ -483,6 +560,7 @@ class MemberFiles:
         """Closes the store and unlocks the directory. With `clean`, the store is synced first."""
         if clean:
             self.close_store_clean()
+            self.forget_crashes()
         self.close_store()
         self._lock.release()
 

@@ -3,39 +3,38 @@
 Three kinds of files record the same history. The WAL holds every acknowledged entry and vote.
 Snapshots hold the states up to which the WAL has been truncated. The store is a materialized view
 of the state that opens quickly. The WAL and the snapshots are the source of truth. The store is
-used only if it was closed cleanly, or if all its writes are still in the page cache. Otherwise it
-is rebuilt from a snapshot, and Raft replays the rest of the WAL.
+used only if it passes verification, and was closed cleanly or has all its writes in the page cache.
+Otherwise it is rebuilt from a snapshot, and Raft replays the rest of the WAL.
 
-If a trusted store has applied more entries than the WAL holds, the WAL has lost entries that this
-member acknowledged. The member must not start in that case, because its vote could elect a leader
-that lacks them.
+If the WAL is corrupt, ends before the store's applied index, or continues from no intact state,
+`log_repair` replaces it.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
+from kvstore.store.node.data.log_repair import repair_log
 from kvstore.store.node.errors import DataDirUnusableError
-from kvstore.store.node.limits import APPLY_BATCH_BYTES
+from kvstore.store.node.limits import APPLY_BATCH_BYTES, CRASHES_BEFORE_REBUILD
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import ConfContext, Member
 from kvstore.store.storage.errors import (
+    OTHER_VERSION,
     REPLACE,
     DiskError,
     IncompatibleStoreError,
-    SnapshotCorruptError,
     StorageError,
-    StoreCorruptError,
     StoreFullError,
     WalCorruptError,
+    WalMissingError,
 )
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import RecoveredLog, Wal
 from kvstore.store.storage.wal_reader import LogReader
 from raft.types import (
@@ -67,12 +66,44 @@ class RaftStartState:
     unloaded: UnloadedLog | None = None
     """The part of the log up to `base`, which stays on disk, or None."""
     votes_from_term: int = 0
+    repair_term: int = 0
     """See `raft.config.Config`."""
 
 
+class _NoStateError(DataDirUnusableError):
+    """The WAL continues from neither the store nor an intact snapshot."""
+
+
 def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState, StateMachine]:
-    """Opens the WAL and the store. Raises DataDirUnusableError or StorageError."""
+    """Opens and repairs the WAL and the store. Raises DataDirUnusableError or StorageError."""
+    # The data directory of a WAL in --wal-dir may be a wrong mount.
+    may_repair = files.state_file() is not None
     machine = _trusted_machine(files)
+    try:
+        return _open(files, config, machine)
+    except (WalCorruptError, WalMissingError, DiskError, _NoStateError) as error:
+        if not (may_repair and _is_lost_data(error)):
+            raise
+        # The store may be the only copy of some entries. Keep it trusted, even after a reboot.
+        files.close_store_clean()
+        machine = _trusted_machine(files)
+        try:
+            repair_log(files, config, machine, error)
+        except DataDirUnusableError:
+            files.close_store_clean()
+            raise
+    return _open(files, config, machine)
+
+
+def _is_lost_data(error: Exception) -> bool:
+    if isinstance(error, DiskError):
+        return error.is_unreadable and error.path.suffix == ".wal"
+    return not (isinstance(error, WalCorruptError) and error.advice == OTHER_VERSION)
+
+
+def _open(
+    files: MemberFiles, config: NodeConfig, machine: StateMachine | None
+) -> tuple[Wal, RaftStartState, StateMachine]:
     snapshots = files.snapshots()
     oldest_needed = min(
         [snapshot.index - 1 for snapshot in snapshots]
@@ -82,14 +113,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
     )
     keep_after = max(0, oldest_needed)
     applied = 0 if machine is None else machine.applied_index
-    try:
-        wal, recovered = files.open_log(keep_after=keep_after, applied=applied, settled=applied)
-    except WalCorruptError:
-        if machine is not None:
-            # The store may be the only evidence of the lost entries. Keep it trusted, so that the
-            # next start fails too, even after a reboot.
-            files.close_store_clean()
-        raise
+    wal, recovered = files.open_log(keep_after=keep_after, applied=applied, settled=applied)
     disk_point("recovery.log_opened", files.log_dir)
     if recovered.torn is not None:
         _LOG.warning("truncated an incomplete write at the end of the WAL: %s", recovered.torn)
@@ -104,11 +128,26 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
         wal.close()
         # Recovering from a snapshot needs more of the WAL than recovering from the store.
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied)
-    if machine is None:
-        machine = _rebuild(files, snapshots, recovered)
-        disk_point("recovery.rebuilt", files.log_dir)
-    _apply_forced_changes(machine, wal, recovered)
-    return wal, _start(recovered, machine, files.votes_from_term()), machine
+    try:
+        if machine is None:
+            machine = _rebuild(files, snapshots, recovered)
+            disk_point("recovery.rebuilt", files.log_dir)
+        _apply_forced_changes(machine, wal, recovered)
+    except Exception:
+        wal.close()
+        raise
+    # The commit index is persisted lazily. Raft infers that applied entries are committed, but
+    # still needs the hard state as the WAL recorded it.
+    start = RaftStartState(
+        recovered.hard_state,
+        machine.conf_state(),
+        recovered.last,
+        [],
+        recovered.unloaded,
+        files.votes_from_term(),
+        wal.repair_term if recovered.last[1] < wal.repair_term else 0,
+    )
+    return wal, start, machine
 
 
 def _apply_forced_changes(machine: StateMachine, wal: Wal, recovered: RecoveredLog) -> None:
@@ -129,15 +168,35 @@ def _trusted_machine(files: MemberFiles) -> StateMachine | None:
         _LOG.warning("the store was not closed cleanly and may be incomplete")
         return None
     try:
+        _distrust_after_crashes(files)
+        files.verify_store()
         machine = StateMachine(files.open_store(), files.machine_config)
     except (DiskError, StoreFullError, IncompatibleStoreError):
         # These errors do not indicate corruption, and a rebuilt store would hit them too.
         raise
     except StorageError as error:
         _LOG.error("the store cannot be used: %s", error)
+        files.close_store()
+        files.quarantine_store(error)
         return None
     disk_point("recovery.store_opened", files.log_dir)
     return machine
+
+
+def _distrust_after_crashes(files: MemberFiles) -> None:
+    """Raises StorageError if LMDB may be crashing on the store, and a snapshot can replace it."""
+    crashes = files.crashes()
+    if crashes:
+        _LOG.warning("this member has crashed with a fatal signal; see the file member/crashes")
+    if crashes >= CRASHES_BEFORE_REBUILD:
+        files.forget_crashes()
+        for snapshot in files.snapshots()[:1]:
+            with suppress(StorageError):
+                files.verify_snapshot(snapshot)
+                break
+        else:
+            return
+        raise StorageError(f"the process has crashed {crashes} times while using it")
 
 
 def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:
@@ -152,69 +211,26 @@ def _rebuild(
 ) -> StateMachine:
     """Rebuilds the store from the newest intact snapshot that the WAL continues from."""
     files.close_store()
-    was_quarantined = files.store_quarantined()
-    corrupt: list[Path] = []
     files.move_store_aside()
     for snapshot in sorted(snapshots, reverse=True):
         if not _continues_from(snapshot.index, snapshot.term, recovered):
             continue
         try:
             store = files.rebuild_store(snapshot.index, snapshot.term)
-            if was_quarantined:
-                _read_all(store)
-        except (SnapshotCorruptError, StoreCorruptError, DiskError) as error:
-            if isinstance(error, DiskError) and error.path != snapshot.path:
-                # Writing the store failed; the snapshot may be intact.
-                raise
-            _LOG.error("snapshot %s cannot be used: %s", snapshot.path, error)
-            if isinstance(error, StoreCorruptError):
-                files.drop_store()
-                corrupt.append(snapshot.path)
-            continue
+        except StorageError as error:
+            if files.set_aside_if_corrupt(snapshot, error):
+                continue
+            raise
         _LOG.warning("the store was rebuilt from %s", snapshot.path)
-        break
-    else:
-        if recovered.unloaded.floor != (0, 0):
-            raise DataDirUnusableError(
-                f"cannot recover this member's state: the WAL in {files.log_dir} starts after "
-                f"index {recovered.unloaded.floor[0]}, and no intact snapshot in "
-                f"{files.snapshot_dir} reaches that index. {REPLACE}"
-            )
-        # The WAL was never truncated, so it has all entries.
-        store = files.open_store()
-    for path in corrupt:
-        # These snapshots are faithful copies of a store that was already corrupt. If they stayed,
-        # the WAL would be truncated up to them. They are kept only if recovery fails.
-        files.discard(path)
-    return StateMachine(store, files.machine_config)
-
-
-def _read_all(store: Store) -> None:
-    """Reads every record. Raises StoreCorruptError if one is corrupt.
-
-    A snapshot copies the store's pages, so it may include corruption that had not been detected
-    yet. The WAL is truncated only up to the older of two snapshots, which predates that.
-    """
-    txn = store.read()
-    try:
-        for table in StateMachine.TABLES:
-            for _ in txn.scan(table.name):
-                pass
-    finally:
-        txn.close()
-
-
-def _start(recovered: RecoveredLog, machine: StateMachine, votes_from_term: int) -> RaftStartState:
-    # The commit index is persisted lazily. Raft infers that applied entries are committed, but
-    # still needs the hard state as the WAL recorded it.
-    return RaftStartState(
-        recovered.hard_state,
-        machine.conf_state(),
-        recovered.last,
-        [],
-        recovered.unloaded,
-        votes_from_term,
-    )
+        return StateMachine(store, files.machine_config)
+    if recovered.unloaded.floor != (0, 0):
+        raise _NoStateError(
+            f"cannot recover this member's state: the WAL in {files.log_dir} starts after "
+            f"index {recovered.unloaded.floor[0]}, and no intact snapshot in "
+            f"{files.snapshot_dir} reaches that index. {REPLACE}"
+        )
+    # The WAL was never truncated, so it has all entries.
+    return StateMachine(files.open_store(), files.machine_config)
 
 
 def apply_log(machine: StateMachine, reader: LogReader, last: int) -> None:

@@ -9,7 +9,7 @@ it. If there are many such entries, a new snapshot is taken for it without I/O t
 replaying a log is several times slower than copying its result. In both cases the WAL continues
 from the snapshot, so the catch-up time depends on the data size, not on the write rate.
 
-A snapshot is valid once it and its directory are synced and its checksum is verified. The WAL is
+A snapshot is valid once it and its directory are synced and its content is verified. The WAL is
 released only up to the older of the retained snapshots, so recovery still works if the newest one
 turns out to be corrupt. Entries that a follower still needs are retained for one more snapshot;
 after that the follower needs a snapshot itself.
@@ -95,6 +95,10 @@ class Snapshots:
         """Aborts and blocks snapshot creation, because the store is about to be closed."""
         self._copies_held = True
 
+    def is_held(self) -> bool:
+        """Returns whether work on the store must stop. Usable from any thread."""
+        return self._copies_held
+
     def allow_copies(self) -> None:
         """Unblocks snapshot creation."""
         self._copies_held = False
@@ -147,10 +151,11 @@ class Snapshots:
         usable = [file for file in self._retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
-    async def make(self, *, awaited: bool = False) -> SnapshotFile:
+    async def make(self, *, awaited: bool = False, alone: bool = False) -> SnapshotFile:
         """Takes a snapshot, and releases the WAL up to the previous one.
 
-        `awaited` means that a follower is waiting for it.
+        `awaited` means that a follower is waiting for it. With `alone`, it replaces all older
+        snapshots and the whole WAL up to it.
         """
         runtime = self._runtime
         async with self._create_lock:
@@ -159,18 +164,19 @@ class Snapshots:
             with runtime.metrics.backend_snapshot_seconds.time():
                 snapshot = await runtime.copies.run(
                     lambda: self._files.write_snapshot(
-                        runtime.cluster_id, stop=lambda: self._copies_held, awaited=awaited
+                        runtime.cluster_id, stop=self.is_held, awaited=awaited
                     )
                 )
             self.latest = snapshot
             _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
             # A snapshot that was received meanwhile may never be installed, so it replaces none.
-            await runtime.copies.run(
-                lambda: self._files.prune(SNAPSHOT_FILES_RETAINED, snapshot.path)
-            )
+            keep = 1 if alone else SNAPSHOT_FILES_RETAINED
+            await runtime.copies.run(lambda: self._files.prune(keep, snapshot.path))
             # Another snapshot may have been received meanwhile.
             self._retained = self._files.snapshots()
-            unneeded = self._unneeded()
+            unneeded = (
+                min(snapshot.index, runtime.core.raft.applied_index) if alone else self._unneeded()
+            )
             runtime.core.raft.compact_log(unneeded)
             try:
                 removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(unneeded))
@@ -179,6 +185,44 @@ class Snapshots:
             except StorageError as error:
                 runtime.loop.fail(error)
             return snapshot
+
+    async def replace_log(self) -> None:
+        """Makes the existing WAL segments unnecessary, and removes them."""
+        runtime = self._runtime
+        raft = runtime.core.raft
+        last = await runtime.loop.disk.run(runtime.opened.wal.start_segment)
+        while raft.applied_index < min(last, raft.last_index):  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(SNAPSHOT_CHECK_S / 10)
+        await self.make(alone=True)
+
+    async def verify_all(self) -> None:
+        """Verifies the snapshots, and takes a new one if one is corrupt or missing."""
+        for file in list(self._retained):
+            async with self._create_lock:
+                is_intact = file not in self._retained or await self._verify(file)
+            if not is_intact:
+                await self.make()
+
+    async def _verify(self, file: SnapshotFile) -> bool:
+        """Returns whether a snapshot is intact, and sets it aside otherwise."""
+
+        def verify() -> bool:
+            try:
+                self._files.verify_snapshot(file, self.is_held)
+            except FileNotFoundError:
+                return False
+            except StorageError as error:
+                if self._files.set_aside_if_corrupt(file, error):
+                    return False
+                raise
+            return True
+
+        if await self._runtime.copies.run(verify):
+            return True
+        self._retained = [each for each in self._retained if each != file]
+        if self.latest == file:
+            self.latest = None
+        return False
 
     def _unneeded(self) -> int:
         """Returns the last index that the WAL may release."""
@@ -232,15 +276,9 @@ class Snapshots:
         runtime.loop.wake()
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
-        try:
-            return await self._runtime.copies.run(
-                lambda: self._files.check_snapshot(file, just_made=just_made)
-            )
-        except StorageError:
-            # The file was corrupted after it was written, so make the next attempt create a new
-            # one.
-            self.latest = None
-            raise
+        if not just_made and not await self._verify(file):
+            raise StorageError(f"{file.path} is corrupt; the next attempt takes a new snapshot")
+        return await self._runtime.copies.run(lambda: self._files.snapshot_meta(file))
 
     async def _usable(self) -> SnapshotFile:
         """Returns a recent snapshot that the WAL continues from, creating one if necessary."""

@@ -77,7 +77,9 @@ class StoreSwaps:
         runtime.snapshots.hold_copies()
         try:
             files = runtime.opened.files
-            await runtime.copies.run(lambda: files.extract_store(meta.index, meta.term))
+            await runtime.copies.run(
+                lambda: files.extract_store(meta.index, meta.term, lambda: self._closed)
+            )
         finally:
             runtime.snapshots.allow_copies()
         self._prepared = meta

@@ -366,7 +366,7 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
         snapshots = back.runtime.snapshots
         file = snapshots.latest
         assert file is not None
-        meta = back.runtime.opened.files.check_snapshot(file)
+        meta = back.runtime.opened.files.snapshot_meta(file)
         message = InstallSnapshot(leader.member_id, back.member_id, leader.term, meta)
         snapshots.received(message, file.path)
         await back.runtime.copies.run(lambda: None)  # Wait for any pending removals.

@@ -1,0 +1,122 @@
+"""Replaces a log that has lost entries, or from which the state can no longer be rebuilt.
+
+The new log follows the newest verified state. If the old log's remains are complete, it gets their
+entries, term and vote, and nothing is lost. Otherwise it is empty and has a repair term, and the
+leader provides the rest. docs/internals/repair.md explains why that is safe.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.directory import DAMAGED_SUFFIX, MemberFiles
+from kvstore.store.node.data.repair_history import FROM_PEERS, LOG
+from kvstore.store.node.errors import DataDirUnusableError
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
+from kvstore.store.storage.limits import RECORD_BYTES_MAX
+from kvstore.store.storage.wal_remains import (
+    find_end,
+    intact_entries,
+    segment_files,
+    write_replacement,
+)
+from kvstore.store.storage.wal_witness import TERMS_RESERVED, Witness, read_witness
+from raft.types import NO_NODE, Entry, HardState
+
+_LOG = logging.getLogger(__name__)
+_ENTRY_OVERHEAD_BYTES: Final = 64
+
+
+def how_to_salvage(config: NodeConfig) -> str:
+    """Returns the remedy for a member whose data no peer can provide."""
+    wal_dir = f" --wal-dir={config.wal_dir}" if config.wal_dir else ""
+    return (
+        f"save what is intact with `kvstore snapshot salvage --data-dir={config.data_dir}{wal_dir} "
+        "FILE` and restore that file, or restore a backup"
+    )
+
+
+def repair_log(
+    files: MemberFiles, config: NodeConfig, machine: StateMachine | None, cause: Exception
+) -> None:
+    """Replaces the log. `machine` is on the verified store, if there is one.
+
+    Raises DataDirUnusableError, without changing the log, if only an operator can help.
+    """
+    disk, directory, problem = files.disk, files.log_dir, _describe(cause)
+    witness = read_witness(disk, directory)
+    if witness is None:
+        raise DataDirUnusableError(
+            f"{problem}. The member cannot repair itself, because the record of its identity and "
+            f"votes in {directory} is missing or corrupt. {REPLACE} If no healthy member is left, "
+            f"{how_to_salvage(config)}."
+        )
+    end = find_end(disk, directory, witness)
+    base = _newest_state(files, machine, end)
+    old_segments = segment_files(disk, directory)
+    entries = intact_entries(disk, old_segments, base)
+    if end is not None and _leads_to(end, base, entries):
+        _LOG.error("%s; rewriting the log from the intact files of this member", problem)
+        kind, repair_term = LOG, end.repair_term
+        hard_state = end.hard_state._replace(commit=max(end.commit, base[0]))
+    elif witness.only_voter or config.force_new_cluster:
+        raise DataDirUnusableError(
+            f"{problem}. The member may have lost acknowledged writes, and no other voter can "
+            f"provide them: {how_to_salvage(config)}."
+        )
+    else:
+        _LOG.error("%s; repairing this member from its peers", problem)
+        # An older version may have used the log since the witness was written.
+        seen = max(base[1], (end or witness).term, *(entry.term for entry in entries[-1:]))
+        kind, repair_term = FROM_PEERS, max(witness.term_limit, seen + TERMS_RESERVED) + 1
+        hard_state, entries = HardState(repair_term, NO_NODE, base[0]), []
+    if machine is not None and machine.applied_index == base[0] > 0:
+        files.write_snapshot(witness.cluster_id, awaited=True)
+    files.repairs.record(kind, problem)
+    write_replacement(
+        disk,
+        directory,
+        witness,
+        base=base,
+        entries=entries,
+        hard_state=hard_state,
+        repair_term=repair_term,
+        segment_bytes=config.wal_segment_bytes,
+    )
+    for path in old_segments:
+        disk.rename(path, path.with_name(path.name + DAMAGED_SUFFIX))
+
+
+def _describe(cause: Exception) -> str:
+    """Returns an error's message without its remedy."""
+    if isinstance(cause, DiskError):
+        return f"{cause.path} cannot be read: {cause.reason}"
+    return str(cause).partition(". ")[0].removesuffix(".")
+
+
+def _newest_state(
+    files: MemberFiles, machine: StateMachine | None, end: Witness | None
+) -> tuple[int, int]:
+    """Returns the index and term of the newest intact store or snapshot, or (0, 0)."""
+    stored = (0, 0) if machine is None else (machine.applied_index, machine.applied_term)
+    for snapshot in files.snapshots():
+        # A snapshot that was received but not installed is ahead of the log.
+        if stored[0] < snapshot.index and (end is None or snapshot.index <= end.last_index):
+            try:
+                files.verify_snapshot(snapshot)
+            except StorageError as error:
+                if not files.set_aside_if_corrupt(snapshot, error):
+                    raise
+            else:
+                return snapshot.index, snapshot.term
+    return stored
+
+
+def _leads_to(end: Witness, base: tuple[int, int], entries: list[Entry]) -> bool:
+    """Returns whether the state and the entries are the whole log, and fit into one batch."""
+    last = (entries[-1].index, entries[-1].term) if entries else base
+    size_bytes = sum(len(entry.data) + _ENTRY_OVERHEAD_BYTES for entry in entries)
+    return last == end.last and size_bytes <= RECORD_BYTES_MAX

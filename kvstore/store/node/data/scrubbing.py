@@ -1,0 +1,118 @@
+"""Looks for corruption in the files of a running member, and keeps the log's witness up to date.
+
+A corrupt store stops the member, and the next start rebuilds it. A corrupt snapshot or log is
+replaced with a new snapshot while the member keeps serving. See docs/internals/repair.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from itertools import count
+from typing import Protocol
+
+from kvstore.store.node.data.interfaces import StorageContext
+from kvstore.store.node.data.repair_history import LOG
+from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.node.limits import (
+    SCRUB_BYTES_PER_S,
+    SCRUB_FILES_EVERY,
+    SCRUB_INTERVAL_S,
+    SCRUB_LOG_BYTES,
+    SCRUB_LOG_DELAY_S,
+    WITNESS_SYNC_S,
+)
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    DiskError,
+    StorageError,
+    StoreCorruptError,
+    WalCorruptError,
+    WalMissingError,
+)
+
+_LOG = logging.getLogger(__name__)
+
+
+class _Runtime(StorageContext, Protocol):
+    """The part of `MemberRuntime` that the scrubber uses."""
+
+    snapshots: Snapshots
+
+
+class Scrubber:
+    """Verifies the store periodically, and the other files less often."""
+
+    def __init__(self, runtime: _Runtime) -> None:
+        self._runtime = runtime
+        self._files = runtime.opened.files
+        self._is_witness_queued = False
+        self._log_changed_at = 0.0
+
+    def tick(self) -> None:
+        """Writes the witness if the log has changed, and syncs it once the log is idle."""
+        runtime = self._runtime
+        wal, raft, now = runtime.opened.wal, runtime.core.raft, runtime.core.clock()
+        wal.only_voter = raft.conf.voters == (runtime.member_id,) and not raft.repairing
+        if wal.is_witness_stale:
+            self._log_changed_at = now
+        is_idle = now - self._log_changed_at >= WITNESS_SYNC_S
+        is_due = wal.is_witness_stale or (is_idle and not wal.is_witness_synced)
+        if is_due and not self._is_witness_queued:
+            self._is_witness_queued = True
+            runtime.loop.disk.submit(partial(wal.update_witness, sync=is_idle), self._witnessed)
+
+    def _witnessed(self, _result: object, error: BaseException | None) -> None:
+        self._is_witness_queued = False
+        if error is not None:
+            self._runtime.loop.fail(error)
+
+    async def run(self) -> None:
+        """Verifies the files until it is canceled."""
+        runtime = self._runtime
+        for number in count(1):
+            in_use_bytes = self._files.store_sizes().in_use_bytes
+            await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
+            try:
+                await runtime.copies.run(
+                    lambda: self._files.verify_store(runtime.snapshots.is_held)
+                )
+                if number % SCRUB_FILES_EVERY == 0:
+                    await runtime.snapshots.verify_all()
+                    await self._verify_log()
+                    await runtime.copies.run(self._trim)
+            except CopyCanceledError:
+                continue  # A verified snapshot is replacing the store.
+            except StoreCorruptError as error:
+                runtime.loop.fail(error)
+            except StorageError as error:
+                _LOG.error("cannot verify the files of this member: %s", error)
+
+    def _trim(self) -> None:
+        self._files.trim_damaged(keep_log=self._runtime.opened.wal.repair_term > 0)
+
+    async def _verify_log(self) -> None:
+        runtime = self._runtime
+        wal = runtime.opened.wal
+        try:
+            await runtime.loop.disk.run(lambda: wal.check_files(self._files.disk))
+            await self._read_applied_entries()
+        except (WalCorruptError, WalMissingError, DiskError) as error:
+            if isinstance(error, DiskError) and not error.is_unreadable:
+                raise
+            _LOG.error("replacing the corrupt log with a snapshot: %s", error)
+            await runtime.copies.run(partial(self._files.repairs.record, LOG, error))
+            await runtime.snapshots.replace_log()
+
+    async def _read_applied_entries(self) -> None:
+        """Reads the log in small steps. Released segments may disappear meanwhile."""
+        runtime = self._runtime
+        raft, reader = runtime.core.raft, runtime.opened.wal.reader
+        index, last = 0, raft.applied_index
+        while (index := max(index, raft.floor_index) + 1) <= last:
+            entries = await runtime.copies.run(partial(reader.read, index, last, SCRUB_LOG_BYTES))
+            if not entries:
+                return
+            index = entries[-1].index
+            await asyncio.sleep(SCRUB_LOG_DELAY_S)

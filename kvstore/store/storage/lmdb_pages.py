@@ -1,0 +1,298 @@
+"""Verifies every page and record of an LMDB file without LMDB, which crashes on corrupt pages.
+
+    file      two meta pages, then branch, leaf, overflow and free pages
+    meta      the records of the free list and of the main database, which lists the tables
+    page      header (own number, flags, bounds of the unused space), node offsets, ..., nodes
+    node      value size or child page, flags, key size, key, value or first overflow page
+
+Only records have checksums (`checksummed`). The rest is redundant enough to be verified: nodes fill
+the end of their page exactly, keys lie between their parent's, each database counts its pages and
+records, and every page is either free or referenced once.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import islice
+from operator import lt
+from typing import Final, NamedTuple
+
+import google_crc32c
+
+from kvstore.store.storage.checksummed import RESIDUE, crc_reset_bytes, table_seed
+from kvstore.store.storage.errors import DiskError
+
+Read = Callable[[int, int], bytes]
+"""Returns the bytes at an offset, up to a length."""
+
+_extend: Final = google_crc32c.extend
+_MAGIC: Final = 0xBEEFC0DE
+_HEADER_BYTES: Final = {1: 16, 3: 24}
+"""The size of a page header in each file format: LMDB 0.9 and 1.0."""
+_META: Final = struct.Struct("=II16x48s48sQQ")
+_DATABASE: Final = struct.Struct("=IHHQQQQQ")
+_BOUNDS: Final = struct.Struct("=HHH")
+_NODE: Final = struct.Struct("=IHH")
+_NUMBER: Final = struct.Struct("=Q")
+_BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
+_PAGE_KINDS: Final = 0x6F
+"""The flags that determine how LMDB reads a page."""
+_BIG_VALUE, _TABLE = 1, 2
+_KEY_FLAGS, _INTEGER_KEYS = 0x7E, 8
+_DEPTH_MAX: Final = 32
+_NO_PAGE: Final = 2**64 - 1
+_FREE_LIST, _MAIN = "(free list)", "(main)"
+
+
+class Problem(NamedTuple):
+    """A corrupt part of a store."""
+
+    location: str
+    reason: str
+
+
+class _Database(NamedTuple):
+    page_bytes: int
+    flags: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    records: int
+    root: int
+
+
+class _CorruptPageError(Exception):
+    """The current page cannot be used."""
+
+
+def _require(condition: object, reason: str) -> None:
+    if not condition:
+        raise _CorruptPageError(reason)
+
+
+class PageVerifier:
+    """Verifies one store. While another process writes to it, a read transaction must be open."""
+
+    def __init__(
+        self,
+        read: Read,
+        *,
+        max_problems: int = 1,
+        on_record: Callable[[str, bytes, bytes], None] | None = None,
+    ) -> None:
+        """`on_record` receives the table, key and stored value of each intact record."""
+        self._read = read
+        self._max_problems = max_problems
+        self._on_record = on_record
+        self.problems: list[Problem] = []
+        self.records: dict[str, int] = {}
+        """The number of records that were found in each table."""
+        self._header_bytes = self._page_bytes = self._transaction = 0
+        self._seen = bytearray()
+        self._tables: dict[str, _Database] = {}
+        # The database that is being verified.
+        self._name = ""
+        self._seed = 0
+        self._crc_reset = b""
+        self._found: Counter[int] = Counter()
+        """Its pages by kind, and its records under 0."""
+
+    def run(self) -> list[Problem]:
+        """Returns up to `max_problems` problems. A read error is a problem too."""
+        try:
+            free_list, main = self._read_meta()
+        except (_CorruptPageError, struct.error, DiskError) as error:
+            self._report("its meta pages", error)
+            return self.problems
+        self._database(_MAIN, main)
+        for name, table in self._tables.items():
+            self._database(name, table)
+            self.records[name] = self._found[0]
+        self._database(_FREE_LIST, free_list)
+        if not self.problems and 0 in self._seen:
+            self._report(f"page {self._seen.index(0)}", "it is neither free nor in use")
+        return self.problems
+
+    def _report(self, location: str, reason: object) -> None:
+        if len(self.problems) < self._max_problems:
+            self.problems.append(Problem(location, getattr(reason, "reason", str(reason))))
+
+    def _read_meta(self) -> tuple[_Database, _Database]:
+        """Returns the free list and the main database of the latest transaction."""
+        start = self._read(0, 32)
+        for version, size in _HEADER_BYTES.items():
+            if struct.unpack_from("=II", start, size) == (_MAGIC, version):
+                self._header_bytes = header = size
+                break
+        else:
+            raise _CorruptPageError("not an LMDB file")
+        page_bytes = _DATABASE.unpack(_META.unpack(self._read(header, _META.size))[2])[0]
+        _require(page_bytes.bit_count() == 1 and 512 <= page_bytes <= 65536, "invalid page size")
+        self._page_bytes = page_bytes
+        before, pages = b"", self._read(0, 2 * page_bytes)
+        while pages != before:  # a commit may be writing one of them
+            before, pages = pages, self._read(0, 2 * page_bytes)
+        metas = []
+        for at in (0, page_bytes):
+            magic, other_version, free, main, last, transaction = _META.unpack_from(
+                pages, at + header
+            )
+            free_list = _Database(*_DATABASE.unpack(free))
+            flags = _BOUNDS.unpack_from(pages, at + header - _BOUNDS.size)[0]
+            found = magic, other_version, free_list.page_bytes, flags & _PAGE_KINDS
+            _require(found == (_MAGIC, version, page_bytes, _META_PAGE), "invalid header")
+            metas.append((transaction, last, free_list, _Database(*_DATABASE.unpack(main))))
+        # LMDB selects a meta page by the parity of the latest transaction.
+        even, odd = metas[0][0], metas[1][0]
+        _require(even == odd == 0 or (abs(even - odd), odd % 2) == (1, 1), "invalid transactions")
+        self._transaction, last, free_list, main = metas[odd > even]
+        _require(0 < last < 2**40 and self._read(last * page_bytes, 1), "the file is truncated")
+        self._seen = bytearray(last + 1)
+        self._claim(0, 2)
+        return free_list, main
+
+    def _claim(self, number: int, count: int = 1) -> None:
+        """Accounts for pages, which must not have been referenced before."""
+        pages = self._seen[number : number + count]
+        _require(len(pages) == count > 0, f"page {number} is beyond the end of the store")
+        _require(1 not in pages, f"page {number} is referenced twice")
+        self._seen[number : number + count] = b"\1" * count
+
+    def _database(self, name: str, record: _Database) -> None:
+        self._name, self._found = name, Counter()
+        self._seed = table_seed(name)
+        self._crc_reset = crc_reset_bytes(self._seed)
+        known = len(self.problems)
+        flags = record.flags ^ _INTEGER_KEYS if name == _FREE_LIST else record.flags
+        if name == _FREE_LIST:
+            flags &= _KEY_FLAGS  # the others are those of the environment
+        if flags or record.depth > _DEPTH_MAX or (record.root == _NO_PAGE) != (record.depth == 0):
+            self._report(f"the record of table {name}", "invalid flags or depth")
+        elif record.depth:
+            self._page(record.root, record.depth, b"", None)
+        found = tuple(self._found[kind] for kind in (_BRANCH, _LEAF, _OVERFLOW, 0))
+        if len(self.problems) == known and found != record[3:7]:
+            self._report(
+                f"table {name}",
+                f"it has {found[3]} records in {sum(found[:3])} pages, but should have "
+                f"{record.records} in {sum(record[3:6])}",
+            )
+
+    def _page(self, number: int, depth: int, low: bytes, high: bytes | None) -> None:
+        """Verifies a subtree whose keys must be at least `low` and less than `high`."""
+        if len(self.problems) >= self._max_problems:
+            return
+        kind, header = _LEAF if depth == 1 else _BRANCH, self._header_bytes
+        try:
+            self._claim(number)
+            page = self._read_page(number, kind)
+            _, lower, upper = _BOUNDS.unpack_from(page, header - _BOUNDS.size)
+            if header == _HEADER_BYTES[3]:  # its offsets exclude the header
+                page = page[header:]
+                header = 0
+            _require(header < lower <= upper and lower % 2 == 0, "invalid bounds")
+            offsets = memoryview(page)[header:lower].cast("H").tolist()
+            _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
+            self._found[kind] += 1
+            (self._leaf if depth == 1 else self._branch)(page, offsets, depth, low, high)
+        except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
+            self._report(f"table {self._name}, page {number}", error)
+
+    def _read_page(self, number: int, kind: int) -> bytes:
+        page = self._read(number * self._page_bytes, self._page_bytes)
+        _require(len(page) == self._page_bytes, "the file is truncated")
+        flags = _BOUNDS.unpack_from(page, self._header_bytes - _BOUNDS.size)[0]
+        _require(
+            (_NUMBER.unpack_from(page)[0], flags) == (number, kind), "invalid page number or flags"
+        )
+        if self._header_bytes == _HEADER_BYTES[3]:
+            # LMDB 1.0 would modify a page of a later transaction in place.
+            written_in = _NUMBER.unpack_from(page, _NUMBER.size)[0]
+            _require(written_in <= self._transaction, "invalid transaction")
+        return page
+
+    def _branch(
+        self, page: bytes, offsets: list[int], depth: int, low: bytes, high: bytes | None
+    ) -> None:
+        nodes = [_NODE.unpack_from(page, at) for at in offsets]
+        _require_filled(page, offsets, [node[2] for node in nodes])
+        keys = [page[at + 8 : at + 8 + node[2]] for at, node in zip(offsets, nodes, strict=True)]
+        lows = [low, *self._sortable(keys[1:])]  # LMDB ignores the first key
+        _require_order(lows, low, high)
+        for node, first, stop in zip(nodes, lows, [*lows[1:], high], strict=True):
+            self._page(node[0] | node[1] << 32, depth - 1, first, stop)
+
+    def _leaf(
+        self, page: bytes, offsets: list[int], _depth: int, low: bytes, high: bytes | None
+    ) -> None:
+        unpack = _NODE.unpack_from
+        sizes, flags, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
+        self._found[0] += len(offsets)
+        inline: Sequence[int] = sizes
+        if any(flags):
+            reference_bytes = 8 if self._header_bytes == _HEADER_BYTES[1] else 24
+            pairs = zip(sizes, flags, strict=True)
+            inline = [reference_bytes if flag == _BIG_VALUE else size for size, flag in pairs]
+        lengths = list(map(int.__add__, key_sizes, inline))
+        _require_filled(page, offsets, lengths)
+        body = page[_NODE.size :]
+        keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
+        _require_order(self._sortable(keys), low, high)
+        records = [body[at : at + size] for at, size in zip(offsets, lengths, strict=True)]
+        is_plain = not (any(flags) or self._on_record or self._name in (_MAIN, _FREE_LIST))
+        if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
+            return
+        for key, record, size, flag in zip(keys, records, sizes, flags, strict=True):
+            value = record[len(key) :]
+            try:
+                _require(flag in ((_TABLE,) if self._name == _MAIN else (0, _BIG_VALUE)), "flags")
+                self._record(key, self._overflow(value, size) if flag == _BIG_VALUE else value)
+            except (_CorruptPageError, DiskError) as error:
+                self._report(f"table {self._name}, key {key[:64].hex()} (hex)", error)
+
+    def _overflow(self, reference: bytes, size: int) -> bytes:
+        """Returns a value that has its own pages."""
+        header, (number,) = self._header_bytes, _NUMBER.unpack_from(reference)
+        self._claim(number)
+        page = self._read_page(number, _OVERFLOW)
+        (count,) = struct.unpack_from("=I", page, header - 4)
+        repeated = reference[16:] in (b"", _NUMBER.pack(count))
+        _require(repeated and header + size <= count * len(page), "invalid number of pages")
+        if count > 1:
+            self._claim(number + 1, count - 1)
+        self._found[_OVERFLOW] += count
+        return self._read(number * len(page) + header, size)
+
+    def _record(self, key: bytes, value: bytes) -> None:
+        if self._name == _MAIN:
+            self._tables[key.removesuffix(b"\0").decode()] = _Database(*_DATABASE.unpack(value))
+        elif self._name == _FREE_LIST:
+            (transaction,), (count,) = _NUMBER.unpack(key), _NUMBER.unpack_from(value)
+            _require(transaction <= self._transaction and 8 * count < len(value), "invalid entry")
+            pages = struct.unpack_from(f"={count}Q", value, 8)
+            _require(all(map(lt, pages[1:], pages)), "free pages are out of order")
+            for number in pages:
+                self._claim(number)
+        else:
+            _require(_extend(self._seed, key + value) == RESIDUE, "record checksum mismatch")
+            if self._on_record is not None:
+                self._on_record(self._name, key, value)
+
+    def _sortable(self, keys: list[bytes]) -> list[bytes]:
+        if self._name != _FREE_LIST:
+            return keys
+        return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
+
+
+def _require_filled(page: bytes, offsets: list[int], lengths: list[int]) -> None:
+    """Verifies that the nodes, each padded to an even size, fill the rest of the page."""
+    total = _NODE.size * len(offsets) + sum(lengths) + sum([each & 1 for each in lengths])
+    _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")
+
+
+def _require_order(keys: list[bytes], low: bytes, high: bytes | None) -> None:
+    in_range = low <= keys[0] and (high is None or keys[-1] < high)
+    _require(in_range and all(map(lt, keys, islice(keys, 1, None))), "keys are out of order")

@@ -1,0 +1,82 @@
+"""The witness: a second record of a log's owner, end and highest term.
+
+A log cannot show that its own end is missing. The witness is a single sector, which a disk
+overwrites atomically. It may lag behind the log, but is never ahead of its synced part. See
+docs/internals/repair.md.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import google_crc32c
+import msgpack
+
+from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.errors import DiskError
+from kvstore.store.storage.limits import SECTOR_BYTES
+from raft.types import HardState
+
+WITNESS_NAME: Final = "witness"
+TERMS_RESERVED: Final = 8
+"""How far the term limit is ahead of the term, so that an election rarely waits for the witness."""
+
+
+class Witness(NamedTuple):
+    """The state of a log at a synced position."""
+
+    cluster_id: int
+    member_id: int
+    sequence: int
+    offset: int
+    """The position: a segment's sequence number, and the offset of the next batch in it."""
+    chain: int
+    last_index: int
+    last_term: int
+    term: int
+    vote: int
+    commit: int
+    term_limit: int
+    """The member has sent no vote or acknowledgment in a higher term."""
+    repair_term: int
+    only_voter: int
+    closed: int
+    """Whether the log was closed at this position, so that nothing follows."""
+
+    @property
+    def last(self) -> tuple[int, int]:
+        """The index and term of the last entry."""
+        return self.last_index, self.last_term
+
+    @property
+    def hard_state(self) -> HardState:
+        return HardState(self.term, self.vote, self.commit)
+
+
+def encode_witness(witness: Witness) -> bytes:
+    """Encodes the file: a CRC-32C, and a msgpack array that is padded with zeros."""
+    body: bytes = msgpack.packb([int(field) for field in witness]).ljust(SECTOR_BYTES - 4, b"\0")
+    crc: int = google_crc32c.value(body)
+    return crc.to_bytes(4, "big") + body
+
+
+def read_witness(disk: Disk, directory: Path) -> Witness | None:
+    """Returns a log's witness, or None if it is missing or corrupt. Raises DiskError."""
+    try:
+        file = disk.open(directory / WITNESS_NAME)
+    except FileNotFoundError:
+        return None
+    try:
+        sector = file.read_at(0, SECTOR_BYTES)
+    except DiskError:
+        return None
+    finally:
+        file.close()
+    crc, body = int.from_bytes(sector[:4]), sector[4:]
+    if len(sector) < SECTOR_BYTES or google_crc32c.value(body) != crc:
+        return None
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(body)
+    # A later version may append fields.
+    return Witness(*unpacker.unpack()[: len(Witness._fields)])
