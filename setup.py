@@ -104,8 +104,10 @@ def extensions() -> list[Extension]:
     # that the result does not depend on the environment.
     Path("build").mkdir(exist_ok=True)  # missing in a fresh clone, and mypyc does not create it
     settings = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
+    if OPTIMISED != "0":  # the report on slow lines is for tuning, and takes seconds
+        settings += ["-a", "build/compiled.html"]
     return mypycify(
-        [*settings, "-a", "build/compiled.html", *compiled_sources()],
+        [*settings, *compiled_sources()],
         opt_level=OPTIMISED,
         debug_level="0",
         multi_file=True,
