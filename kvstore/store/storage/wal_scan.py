@@ -64,7 +64,7 @@ from raft.terms import Terms
 from raft.types import Entry, EntryKind, HardState, UnloadedLog
 
 _extend = google_crc32c.extend
-_ZERO_CHUNK: Final = bytes(1024**2)
+_ZERO_CHUNK: Final = bytes(512 * 1024)
 
 
 class WalIdentity(NamedTuple):
@@ -201,7 +201,7 @@ def scan_log(
         chain=chain,
         end=reader.position,
         torn=torn,
-        missing_bytes=len(data) - size,
+        missing_bytes=segment.header.size_bytes - size,
         leftovers=leftovers,
         batches=replay.batches,
         bytes_read=bytes_read,
@@ -222,7 +222,10 @@ def _skippable(segments: list[SegmentInfo], settled: int) -> int:
 
 
 def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> tuple[bytes, int]:
-    """Returns a segment's contents, zero-padded to its allocated size, and its actual size."""
+    """Returns a segment's contents and its actual size.
+
+    Most of the trailing zeros are omitted, and those that a short file lacks are added.
+    """
     file = disk.open(segment.path)
     try:
         if settle:
@@ -235,7 +238,10 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
                 min(size, allocated),
                 f"the file has {size} bytes, but was created with {allocated}",
             )
-        return file.read_at(0, size).ljust(allocated, b"\0"), size
+        used, chunk = size, len(_ZERO_CHUNK)
+        while used > chunk and file.read_at(used - chunk, chunk) == _ZERO_CHUNK:
+            used -= chunk
+        return file.read_at(0, used).ljust(min(padded(used) + chunk, allocated), b"\0"), size
     finally:
         file.close()
 
@@ -261,8 +267,9 @@ class _SegmentReader:
         self.path = segment.path
         self.seed = segment.header_crc
         self.data = data
+        self.allocated_bytes = segment.header.size_bytes
         self.file_bytes = file_bytes
-        """How much of `data` came from the file. The rest is zero padding."""
+        """The size of the file, which may be less than its allocated size."""
         self.replay = replay
         self.chain = chain
         self.position = HEADER_BYTES
@@ -370,8 +377,9 @@ class _SegmentReader:
         head, position = self.head, self.position
         if head is not None:
             after = position + padded(HEAD.size + head.length)
-            if after > len(self.data):
+            if after > self.allocated_bytes:
                 raise WalCorruptError(self.path, position, str(self.stop))
+            self.data = self.data.ljust(after, b"\0")
             # If only padding is missing, the records are complete and truncation is not the cause.
             if position + HEAD.size + head.length > self.file_bytes:
                 return "the file ends inside the batch", after
