@@ -104,11 +104,14 @@ def extensions() -> list[Extension]:
     # that the result does not depend on the environment.
     Path("build").mkdir(exist_ok=True)  # missing in a fresh clone, and mypyc does not create it
     settings = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
+    if OPTIMISED != "0":  # the report on slow lines is for tuning, and takes seconds
+        settings += ["-a", "build/compiled.html"]
     return mypycify(
-        [*settings, "-a", "build/compiled.html", *compiled_sources()],
+        [*settings, *compiled_sources()],
         opt_level=OPTIMISED,
         debug_level="0",
-        multi_file=True,
+        # TinyCC would spend most of its time parsing the shared headers for each file.
+        multi_file=not os.environ.get("CC", "").endswith("tcc"),
         target_dir="build/c",
         group_name="kvstore",
     )
