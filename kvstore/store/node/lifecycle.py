@@ -256,8 +256,7 @@ class MemberRuntime:
             removed=lambda member_id: member_id in self.core.machine.removed_members,
             on_removed=self.removal_notified.set,
             join_status=lambda requester_id: self.join_status(requester_id),
-            # A repair may have taken the member list back to any earlier time.
-            admits=lambda peer_id, urls: self.repairing or self._peer_history.admits(peer_id, urls),
+            admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
         )
 
     def _cluster(self) -> Cluster:

@@ -262,7 +262,8 @@ class BackgroundTasks:
                     how_to_salvage(runtime.config),
                 )
         _LOG.warning("this member has been repaired from its peers; check its disk")
-        await runtime.copies.run(lambda: runtime.opened.files.trim_damaged(keep_log=False))
+        await runtime.copies.run(runtime.opened.files.trim_damaged)
+        await runtime.snapshots.replace_log()  # Older versions reject the segments of a repair.
 
     # ---- publishing ------------------------------------------------------------------------
 

@@ -90,7 +90,8 @@ class MembershipPropagation:
                 with contextlib.suppress(OSError, EOFError, TimeoutError):
                     fetching = self._runtime.network.fetch_cluster(url)
                     cluster = await asyncio.wait_for(fetching, self._runtime.timing.election_s)
-                    if cluster.cluster_id == self._node.cluster_id:
+                    # A member that is repairing its log lists no members.
+                    if cluster.cluster_id == self._node.cluster_id and cluster.members:
                         return {each.id: each for each in cluster.members}
             return None
 

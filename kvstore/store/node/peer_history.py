@@ -42,6 +42,9 @@ class _Runtime(RaftMember, Protocol):
 
     network: PeerNetwork
 
+    @property
+    def repairing(self) -> bool: ...
+
 
 class PeerHistoryCheck:
     """Decides whether a peer that is not in this member's state may connect."""
@@ -65,6 +68,8 @@ class PeerHistoryCheck:
         is_known = sender_id in machine.members or sender_id in self._verified
         if is_known or not (self._is_first_member or machine.removed_members):
             return True
+        if self._runtime.repairing and len(self._runtime.core.raft.conf.voters) <= 1:
+            return True  # The repair has taken the state back to a time without witnesses.
         if not self._closed and sender_id not in self._checks and len(self._checks) < _CHECKS_MAX:
             task = self._loop.create_task(self._try_check(sender_id, urls))
             self._checks[sender_id] = task
@@ -125,6 +130,8 @@ class PeerHistoryCheck:
 
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:
         runtime = self._runtime
+        if runtime.repairing:
+            return  # Its state may be too old to share a member with the peer's.
         if all(member.id != runtime.member_id for member in other.members):
             return  # The other cluster has removed this ID and will stop dialing shortly.
         await self._marker.write()

@@ -16,7 +16,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import islice
-from operator import lt
+from operator import add, lt
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -101,7 +101,7 @@ class PageVerifier:
         """Its pages by kind, and its records under 0."""
 
     def run(self) -> list[Problem]:
-        """Returns up to `max_problems` problems. A read error is a problem too."""
+        """Returns up to `max_problems` problems. An unreadable page is one too."""
         try:
             free_list, main = self._read_meta()
         except (_CorruptPageError, struct.error, DiskError) as error:
@@ -117,6 +117,8 @@ class PageVerifier:
         return self.problems
 
     def _report(self, location: str, reason: object) -> None:
+        if isinstance(reason, DiskError) and not reason.is_unreadable:
+            raise reason
         if len(self.problems) < self._max_problems:
             self.problems.append(Problem(location, getattr(reason, "reason", str(reason))))
 
@@ -149,7 +151,9 @@ class PageVerifier:
         even, odd = metas[0][0], metas[1][0]
         _require(even == odd == 0 or (abs(even - odd), odd % 2) == (1, 1), "invalid transactions")
         self._transaction, last, free_list, main = metas[odd > even]
-        _require(0 < last < 2**40 and self._read(last * page_bytes, 1), "the file is truncated")
+        # Free pages at the end may never have been written.
+        is_plausible = last < 2**40 and self._read(max(last - 2**20, 0) * page_bytes, 1)
+        _require(last and is_plausible, "invalid size")
         self._seen = bytearray(last + 1)
         self._claim(0, 2)
         return free_list, main
@@ -236,12 +240,17 @@ class PageVerifier:
             reference_bytes = 8 if self._header_bytes == _HEADER_BYTES[1] else 24
             pairs = zip(sizes, flags, strict=True)
             inline = [reference_bytes if flag == _BIG_VALUE else size for size, flag in pairs]
-        lengths = list(map(int.__add__, key_sizes, inline))
+        is_padded = self._header_bytes == _HEADER_BYTES[3]  # LMDB 1.0 aligns values
+        key_spans = [size + (size & 1) for size in key_sizes] if is_padded else key_sizes
+        lengths = list(map(add, key_spans, inline))
         _require_filled(page, offsets, lengths)
         body = page[_NODE.size :]
         keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
         _require_order(self._sortable(keys), low, high)
         records = [body[at : at + size] for at, size in zip(offsets, lengths, strict=True)]
+        if is_padded:
+            parts = zip(keys, records, key_spans, strict=True)
+            records = [key + record[span:] for key, record, span in parts]
         is_plain = not (any(flags) or self._on_record or self._name in (_MAIN, _FREE_LIST))
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return

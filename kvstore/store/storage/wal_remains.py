@@ -8,6 +8,7 @@ log before it, so it does not matter what the corrupt parts contained.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,11 +16,13 @@ import msgpack
 
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.errors import DiskError, WalCorruptError
+from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal_format import (
     BATCH_MAGIC,
     HEAD,
     HEADER_BYTES,
     RECORD,
+    ZERO_SECTOR,
     RecordKind,
     SegmentHeader,
     build_batch,
@@ -50,16 +53,17 @@ def find_end(disk: Disk, directory: Path, witness: Witness) -> Witness | None:
     """Returns the witness advanced to the end of the log, or None if the end is unknown."""
     path = max(segment_files(disk, directory), default=None)
     sequence = _sequence_of(path)
+    data = b""
     if path is not None and sequence >= witness.sequence:
-        try:
-            return _read_to_end(disk, path, witness)
-        except WalCorruptError:
-            pass
-    return witness if witness.closed and sequence <= witness.sequence else None
+        data = _read_file(disk, path)
+        with suppress(WalCorruptError):
+            return _read_to_end(path, data, witness)
+    # An older version may have appended to the log since it was closed.
+    is_last = sequence <= witness.sequence and data.find(BATCH_MAGIC, witness.offset) < 0
+    return witness if witness.closed and is_last else None
 
 
-def _read_to_end(disk: Disk, path: Path, witness: Witness) -> Witness:
-    data = _read_file(disk, path)
+def _read_to_end(path: Path, data: bytes, witness: Witness) -> Witness:
     header, seed = decode_header(path, data[:HEADER_BYTES])
     start, position = header, HEADER_BYTES
     if header.sequence == witness.sequence:
@@ -76,6 +80,9 @@ def _read_to_end(disk: Disk, path: Path, witness: Witness) -> Witness:
     reader = SegmentReader(segment, whole, len(data), replay, start.previous_crc, position)
     reader.run()
     reader.torn_tail(witness)
+    last_sector = whole[reader.position - SECTOR_BYTES : reader.position]
+    if last_sector == ZERO_SECTOR and not witness.closed:
+        raise WalCorruptError(path, reader.position, "the same fault may have erased later batches")
     return witness._replace(
         last_index=replay.last[0],
         last_term=replay.last[1],
@@ -100,6 +107,20 @@ def intact_entries(disk: Disk, paths: Sequence[Path], after: tuple[int, int]) ->
         if follows:
             entries[max(kept, 0) :] = found[max(-kept, 0) :]
     return entries if entries and entries[0].term >= after[1] else []
+
+
+def readable_headers(disk: Disk, paths: Sequence[Path]) -> Iterator[SegmentHeader]:
+    """Yields the intact headers of these segments."""
+    for path in paths:
+        with closing(disk.open(path)) as file, suppress(WalCorruptError):
+            yield decode_header(path, _read_range(file, 0, HEADER_BYTES))[0]
+
+
+def highest_term(disk: Disk, paths: Sequence[Path]) -> int:
+    """Returns the highest term of any readable header or entry."""
+    terms = {header.hard_state.term for header in readable_headers(disk, paths)}
+    terms.update(found[-1].term for found in _entry_records(disk, paths) if found)
+    return max(terms, default=0)
 
 
 def _entry_records(disk: Disk, paths: Sequence[Path]) -> Iterator[list[Entry]]:
@@ -131,17 +152,16 @@ def _entry_records(disk: Disk, paths: Sequence[Path]) -> Iterator[list[Entry]]:
 
 def _read_file(disk: Disk, path: Path) -> bytes:
     """Returns a file's contents, with invalid bytes in place of the pages that cannot be read."""
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         return _read_range(file, 0, file.size())
-    finally:
-        file.close()
 
 
 def _read_range(file: File, start: int, stop: int) -> bytes:
     try:
         return file.read_at(start, stop - start)
-    except DiskError:
+    except DiskError as error:
+        if not error.is_unreadable:
+            raise
         if stop - start <= _PAGE_BYTES:
             return b"\xff" * (stop - start)
     middle = start + max((stop - start) // _PAGE_BYTES // 2, 1) * _PAGE_BYTES

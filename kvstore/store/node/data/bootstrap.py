@@ -261,7 +261,8 @@ def _after_recovery(config: NodeConfig, files: MemberFiles, start: RaftStartStat
     if not config.force_new_cluster:
         files.record_forced(forced=False)
     files.check_snapshot_headers()
-    files.trim_damaged(keep_log=start.repair_term > 0)
+    if not start.repair_term:
+        files.trim_damaged()
 
 
 async def _restart(
@@ -270,7 +271,7 @@ async def _restart(
     wal, start, machine = await worker.run(lambda: recover(files, config))
     await ConflictMarker(config, host, worker, wal.identity.member_id).check()
     if start.repair_term:
-        await _pace_repair(config, files)
+        await _pace_repair(config, files, await worker.run(files.was_forced))
     if config.force_new_cluster:
         start = await forced_start(config, files, worker, network, wal, start, machine)
     await worker.run(lambda: _after_recovery(config, files, start))
@@ -301,9 +302,9 @@ async def _restart(
     return OpenedMember(files, cluster_id, member_id, wal, start, machine, seeds)
 
 
-async def _pace_repair(config: NodeConfig, files: MemberFiles) -> None:
+async def _pace_repair(config: NodeConfig, files: MemberFiles, was_forced: bool) -> None:
     """Waits until a repair from peers may begin. Raises DataDirUnusableError if there are none."""
-    if config.force_new_cluster:
+    if config.force_new_cluster and not was_forced:
         raise DataDirUnusableError(
             "--force-new-cluster cannot be used, because this member has lost part of its log. Use "
             f"the flag on an intact member, or {how_to_salvage(config)}."

@@ -395,7 +395,11 @@ class MemberFiles:
             self._host.verify_content(self._next_store, stop)
         except StoreCorruptError as error:
             self.drop_next_store()
-            raise SnapshotCorruptError(path, 0, f"{error.location}: {error.reason}") from None
+            try:
+                self._host.verify_content(path, stop)
+            except StoreCorruptError:
+                raise SnapshotCorruptError(path, 0, f"{error.location}: {error.reason}") from None
+            raise DiskError("verifying the copy", self._next_store, error.reason) from None
 
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
@@ -462,11 +466,10 @@ class MemberFiles:
             return True
         return False
 
-    def trim_damaged(self, *, keep_log: bool) -> None:
-        """Removes the corrupt files that exceed the size limit, the least valuable first."""
-        directories = [self.snapshot_dir] if keep_log else [self.snapshot_dir, self.log_dir]
+    def trim_damaged(self) -> None:
+        """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
         paths = [self._layout.store.with_name(f"{self._layout.store.name}.aside")]
-        for directory in directories:
+        for directory in (self.snapshot_dir, self.log_dir):
             names = self._disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
         left_bytes = min(DAMAGED_BYTES_MAX, self.free_bytes() // 4)

@@ -23,6 +23,7 @@ from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import Member
+from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal import Wal, WalIdentity
 
 _LOG = logging.getLogger(__name__)
@@ -52,6 +53,11 @@ async def forced_start(
         )
     else:
         start = await worker.run(lambda: force_single_member(wal, start, machine))
+        try:
+            # A repair from an older snapshot would bring the removed members back.
+            await worker.run(lambda: files.write_snapshot(wal.identity.cluster_id, awaited=True))
+        except StorageError as error:
+            _LOG.warning("cannot create a snapshot: %s", error)
     # Record this last, so that an interrupted attempt is retried.
     await worker.run(lambda: files.record_forced(forced=True))
     return start

@@ -52,6 +52,9 @@ class _Runtime(StorageContext, Protocol):
     peer_rpc: PeerRpcClient
 
     @property
+    def repairing(self) -> bool: ...
+
+    @property
     def connected_members(self) -> list[int]: ...
 
     async def hand_over(self, voters: Iterable[int], /) -> None: ...
@@ -94,6 +97,11 @@ class DiskMonitor:
             return errors.MEMBER_FENCED
         return errors.DISK_SPACE_LOW if self.low_on_space else None
 
+    @property
+    def _reported(self) -> frozenset[str]:
+        """The problems to report. Like a stalled member, one under repair cannot replace a peer."""
+        return self._problems | {DISK_HANGS} if self._runtime.repairing else self._problems
+
     async def watch(self) -> None:
         """Monitors the disks until it is canceled."""
         loop = asyncio.get_running_loop()
@@ -108,7 +116,7 @@ class DiskMonitor:
             if self._problems < before:
                 # Recovery needs no other member's consent, so do not wait for their responses.
                 self.reevaluate()
-            changed = before | self._problems
+            changed = before | self._reported
             await asyncio.gather(
                 *(self._notify_peers(each) for each in _PROBLEMS if each in changed)
             )
@@ -258,7 +266,7 @@ class DiskMonitor:
         await asyncio.gather(*(self._notify_peer(member, problem) for member in others))
 
     async def _notify_peer(self, member_id: int, problem: str) -> None:
-        request = [self._runtime.member_id, problem in self._problems]
+        request = [self._runtime.member_id, problem in self._reported]
         try:
             response = await self._runtime.peer_rpc.call(member_id, problem, request, DISK_CHECK_S)
             # Older members return no value, and are assumed to reach all others.

@@ -8,18 +8,23 @@ leader provides the rest. docs/internals/repair.md explains why that is safe.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import DAMAGED_SUFFIX, MemberFiles
 from kvstore.store.node.data.repair_history import FROM_PEERS, LOG
-from kvstore.store.node.errors import DataDirUnusableError
+from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
+from kvstore.store.storage.snapshot import read_header
 from kvstore.store.storage.wal_remains import (
     find_end,
+    highest_term,
     intact_entries,
+    readable_headers,
     segment_files,
     write_replacement,
 )
@@ -54,15 +59,16 @@ def repair_log(
             f"votes in {directory} is missing or corrupt. {REPLACE} If no healthy member is left, "
             f"{how_to_salvage(config)}."
         )
-    end = find_end(disk, directory, witness)
-    base = _newest_state(files, machine, end)
     old_segments = segment_files(disk, directory)
+    _reject_foreign_files(files, old_segments, witness)
+    end = find_end(disk, directory, witness)
+    base = _newest_state(files, machine, (end or witness).last_index)
     entries = intact_entries(disk, old_segments, base)
     if end is not None and _leads_to(end, base, entries):
         _LOG.error("%s; rewriting the log from the intact files of this member", problem)
         kind, repair_term = LOG, end.repair_term
         hard_state = end.hard_state._replace(commit=max(end.commit, base[0]))
-    elif witness.only_voter or config.force_new_cluster:
+    elif witness.only_voter or (config.force_new_cluster and not files.was_forced()):
         raise DataDirUnusableError(
             f"{problem}. The member may have lost acknowledged writes, and no other voter can "
             f"provide them: {how_to_salvage(config)}."
@@ -70,12 +76,15 @@ def repair_log(
     else:
         _LOG.error("%s; repairing this member from its peers", problem)
         # An older version may have used the log since the witness was written.
-        seen = max(base[1], (end or witness).term, *(entry.term for entry in entries[-1:]))
+        seen = max(base[1], (end or witness).term, highest_term(disk, old_segments))
         kind, repair_term = FROM_PEERS, max(witness.term_limit, seen + TERMS_RESERVED) + 1
         hard_state, entries = HardState(repair_term, NO_NODE, base[0]), []
     if machine is not None and machine.applied_index == base[0] > 0:
         files.write_snapshot(witness.cluster_id, awaited=True)
     files.repairs.record(kind, problem)
+    if kind == FROM_PEERS:
+        # After a crash, the next start would delete these as superseded, but they may be unique.
+        _set_aside(files, old_segments)
     write_replacement(
         disk,
         directory,
@@ -86,8 +95,29 @@ def repair_log(
         repair_term=repair_term,
         segment_bytes=config.wal_segment_bytes,
     )
-    for path in old_segments:
-        disk.rename(path, path.with_name(path.name + DAMAGED_SUFFIX))
+    _set_aside(files, old_segments)
+
+
+def _set_aside(files: MemberFiles, segments: list[Path]) -> None:
+    for path in filter(files.disk.exists, segments):
+        files.disk.rename(path, path.with_name(path.name + DAMAGED_SUFFIX))
+
+
+def _reject_foreign_files(files: MemberFiles, segments: list[Path], witness: Witness) -> None:
+    """Raises ForeignDataDirError if the files do not belong together, as after a wrong mount."""
+    headers = list(readable_headers(files.disk, segments))
+    clusters = {header.cluster_id for header in headers}
+    for snapshot in files.snapshots():
+        with suppress(StorageError):
+            clusters.add(read_header(files.disk, snapshot.path).cluster_id)
+    if clusters - {witness.cluster_id} or {each.member_id for each in headers} - {
+        witness.member_id
+    }:
+        raise ForeignDataDirError(
+            f"{files.snapshot_dir} or {files.log_dir} contains files of another member than "
+            f"{witness.member_id:x} of cluster {witness.cluster_id:x}. Check --data-dir, --wal-dir "
+            "and the mounts."
+        )
 
 
 def _describe(cause: Exception) -> str:
@@ -98,13 +128,13 @@ def _describe(cause: Exception) -> str:
 
 
 def _newest_state(
-    files: MemberFiles, machine: StateMachine | None, end: Witness | None
+    files: MemberFiles, machine: StateMachine | None, last_index: int
 ) -> tuple[int, int]:
     """Returns the index and term of the newest intact store or snapshot, or (0, 0)."""
     stored = (0, 0) if machine is None else (machine.applied_index, machine.applied_term)
     for snapshot in files.snapshots():
         # A snapshot that was received but not installed is ahead of the log.
-        if stored[0] < snapshot.index and (end is None or snapshot.index <= end.last_index):
+        if stored[0] < snapshot.index <= last_index:
             try:
                 files.verify_snapshot(snapshot)
             except StorageError as error:

@@ -40,6 +40,9 @@ class _Runtime(StorageContext, Protocol):
 
     snapshots: Snapshots
 
+    @property
+    def repairing(self) -> bool: ...
+
 
 class Scrubber:
     """Verifies the store periodically, and the other files less often."""
@@ -75,13 +78,12 @@ class Scrubber:
             in_use_bytes = self._files.store_sizes().in_use_bytes
             await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
             try:
-                await runtime.copies.run(
-                    lambda: self._files.verify_store(runtime.snapshots.is_held)
-                )
+                await self._verify_store()
                 if number % SCRUB_FILES_EVERY == 0:
                     await runtime.snapshots.verify_all()
                     await self._verify_log()
-                    await runtime.copies.run(self._trim)
+                    if not runtime.repairing:
+                        await runtime.copies.run(self._files.trim_damaged)
             except CopyCanceledError:
                 continue  # A verified snapshot is replacing the store.
             except StoreCorruptError as error:
@@ -89,8 +91,23 @@ class Scrubber:
             except StorageError as error:
                 _LOG.error("cannot verify the files of this member: %s", error)
 
-    def _trim(self) -> None:
-        self._files.trim_damaged(keep_log=self._runtime.opened.wal.repair_term > 0)
+    async def _verify_store(self) -> None:
+        """Verifies the store in place, or a snapshot of it if that would make the file grow.
+
+        Meanwhile the store cannot reuse pages, and its size counts toward the quota.
+        """
+        runtime, files = self._runtime, self._files
+        size_bytes, in_use_bytes = files.store_sizes()
+        max_bytes = max(size_bytes, in_use_bytes + in_use_bytes // 8)
+
+        def stop() -> bool:
+            return runtime.snapshots.is_held() or files.store.size_bytes() > max_bytes
+
+        try:
+            await runtime.copies.run(partial(files.verify_store, stop))
+        except CopyCanceledError:
+            if not runtime.snapshots.is_held():
+                await runtime.snapshots.make()
 
     async def _verify_log(self) -> None:
         runtime = self._runtime
