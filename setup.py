@@ -110,8 +110,7 @@ def extensions() -> list[Extension]:
         [*settings, *compiled_sources()],
         opt_level=OPTIMISED,
         debug_level="0",
-        # TinyCC would spend most of its time parsing the shared headers for each file.
-        multi_file=not os.environ.get("CC", "").endswith("tcc"),
+        multi_file=True,
         target_dir="build/c",
         group_name="kvstore",
     )
